@@ -334,3 +334,148 @@ tests:
             exp_annotations:
               summary: "n2 lacks 5000 entries of the strict tables"
               runbook: docs/alerts.md#tombolostrictbehind
+  - name: TomboloTooFewNodes
+    interval: 1m
+    input_series:
+      - series: 'tombolo_members{job="tombolo", instance="n1", state="up"}'
+        values: '3x9 1x9'
+      - series: 'tombolo_expected_nodes{job="tombolo", instance="n1"}'
+        values: '3x19'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: TomboloTooFewNodes
+      - eval_time: 16m
+        alertname: TomboloTooFewNodes
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+            exp_annotations:
+              summary: "Too few nodes of tombolo are up: 1"
+              runbook: docs/alerts.md#tombolotoofewnodes
+  - name: TomboloSnapshotFails
+    interval: 1m
+    input_series:
+      - series: 'tombolo_snapshot_fails{job="tombolo", instance="n1"}'
+        values: '0x4 1x9'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: TomboloSnapshotFails
+      - eval_time: 8m
+        alertname: TomboloSnapshotFails
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "n1 cannot write snapshots"
+              runbook: docs/alerts.md#tombolosnapshotfails
+  - name: TomboloSnapshotOld
+    interval: 1m
+    input_series:
+      - series: 'tombolo_snapshot_age_seconds{job="tombolo", instance="n1"}'
+        values: '0+60x19'
+      - series: 'tombolo_snapshot_interval_seconds{job="tombolo", instance="n1"}'
+        values: '60x19'
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: TomboloSnapshotOld
+      - eval_time: 10m
+        alertname: TomboloSnapshotOld
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "The snapshots of n1 are 10m 0s old"
+              runbook: docs/alerts.md#tombolosnapshotold
+  - name: TomboloClientsNearLimit
+    interval: 1m
+    input_series:
+      - series: 'tombolo_clients{job="tombolo", instance="n1"}'
+        values: '80x4 90x9'
+      - series: 'tombolo_clients_limit{job="tombolo", instance="n1"}'
+        values: '100x14'
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: TomboloClientsNearLimit
+      - eval_time: 8m
+        alertname: TomboloClientsNearLimit
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "n1 has 90% of the clients that it accepts"
+              runbook: docs/alerts.md#tomboloclientsnearlimit
+  - name: TomboloCommandsFail
+    interval: 1m
+    input_series:
+      - series: 'tombolo_error_replies_total{job="tombolo", instance="n1", code="OOM"}'
+        values: '0 0 9x8 10+9x19'
+      - series: 'tombolo_error_replies_total{job="tombolo", instance="n1", code="WRONGTYPE"}'
+        values: '0+9x30'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: TomboloCommandsFail
+      - eval_time: 20m
+        alertname: TomboloCommandsFail
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              instance: n1
+              code: OOM
+            exp_annotations:
+              summary: "Clients of n1 get OOM"
+              runbook: docs/alerts.md#tombolocommandsfail
+  - name: TomboloCommandsSlow
+    interval: 1m
+    input_series:
+      - series: 'tombolo_command_duration_seconds_bucket{job="tombolo", instance="n1", le="0.067108864"}'
+        values: '0+100x15 1590+90x20'
+      - series: 'tombolo_command_duration_seconds_bucket{job="tombolo", instance="n1", le="0.134217728"}'
+        values: '0+100x15 1590+90x20'
+      - series: 'tombolo_command_duration_seconds_bucket{job="tombolo", instance="n1", le="0.268435456"}'
+        values: '0+100x36'
+      - series: 'tombolo_command_duration_seconds_bucket{job="tombolo", instance="n1", le="+Inf"}'
+        values: '0+100x36'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: TomboloCommandsSlow
+      - eval_time: 32m
+        alertname: TomboloCommandsSlow
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: "More than 1 % of the commands on n1 take over 100 ms"
+              runbook: docs/alerts.md#tombolocommandsslow
+  - name: TomboloUpgradeUnfinished
+    interval: 1m
+    input_series:
+      - series: 'tombolo_protocol_max{job="tombolo", instance="n1"}'
+        values: '16x9'
+      - series: 'tombolo_protocol_level{job="tombolo", instance="n1"}'
+        values: '15x5 16x3'
+      - series: 'tombolo_uptime_seconds{job="tombolo", instance="n1"}'
+        values: '604600+60x9'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: TomboloUpgradeUnfinished
+      - eval_time: 7m
+        alertname: TomboloUpgradeUnfinished
+      - eval_time: 5m
+        alertname: TomboloUpgradeUnfinished
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+            exp_annotations:
+              summary: The upgrade of tombolo began over a week ago, and is not finished
+              runbook: docs/alerts.md#tomboloupgradeunfinished

@@ -156,3 +156,59 @@ groups:
         annotations:
           summary: "{{ $labels.node }} lacks {{ $value }} entries of the strict tables"
           runbook: docs/alerts.md#tombolostrictbehind
+      - alert: TomboloTooFewNodes
+        expr: 'max by (job) (tombolo_members{state="up"}) < max by (job) (tombolo_expected_nodes)'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Too few nodes of {{ $labels.job }} are up: {{ $value }}"
+          runbook: docs/alerts.md#tombolotoofewnodes
+      - alert: TomboloSnapshotFails
+        expr: tombolo_snapshot_fails == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot write snapshots"
+          runbook: docs/alerts.md#tombolosnapshotfails
+      - alert: TomboloSnapshotOld
+        expr: tombolo_snapshot_age_seconds > 2 * tombolo_snapshot_interval_seconds + 300
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The snapshots of {{ $labels.instance }} are {{ $value | humanizeDuration }} old"
+          runbook: docs/alerts.md#tombolosnapshotold
+      - alert: TomboloClientsNearLimit
+        expr: tombolo_clients / tombolo_clients_limit > 0.8
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it accepts"
+          runbook: docs/alerts.md#tomboloclientsnearlimit
+      - alert: TomboloCommandsFail
+        expr: 'rate(tombolo_error_replies_total{code=~"NOACK|OOM|TRYAGAIN|UNCERTAIN"}[2m]) > 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Clients of {{ $labels.instance }} get {{ $labels.code }}"
+          runbook: docs/alerts.md#tombolocommandsfail
+      - alert: TomboloCommandsSlow
+        expr: histogram_quantile(0.99, rate(tombolo_command_duration_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "More than 1 % of the commands on {{ $labels.instance }} take over 100 ms"
+          runbook: docs/alerts.md#tombolocommandsslow
+      - alert: TomboloUpgradeUnfinished
+        expr: max by (job) (tombolo_uptime_seconds and tombolo_protocol_max > tombolo_protocol_level) > 7 * 86400
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The upgrade of {{ $labels.job }} began over a week ago, and is not finished"
+          runbook: docs/alerts.md#tomboloupgradeunfinished

@@ -1,6 +1,7 @@
 //! Definition of the command line. Values of `serve` stay text here; [`crate::config`] parses them.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
@@ -10,12 +11,19 @@ use crate::client::{Api, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
+use crate::upgrade::UpgradeArgs;
+
+/// The release, and the versions of the protocol that it speaks.
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let (lowest, highest) = tombolo::Node::PROTOCOLS.into_inner();
+    format!("{} (protocol {lowest} to {highest})", env!("CARGO_PKG_VERSION"))
+});
 
 /// The command line.
 #[derive(Debug, Parser)]
 #[command(
     name = "tombolo",
-    version,
+    version = VERSION.as_str(),
     about = "Replicated in-memory tables for any Redis client",
     after_help = "Commands that ask a node on another machine take its password from the \
         environment variable TOMBOLO_PASSWORD."
@@ -51,9 +59,13 @@ pub enum Command {
     /// Runs one node until SIGTERM or Ctrl-C.
     // The arguments are boxed, because they are much larger than those of the other commands.
     Serve(Box<ServeArgs>),
-    /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else or a
-    /// fault of strict tables, 2 no answer.
+    /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, too
+    /// few nodes, or a fault of snapshots or strict tables, 2 no answer.
     Status(AtNode<StatusArgs>),
+    /// Lists the members of the cluster.
+    Members(NodeArgs),
+    /// Lists the tables, with their sizes and declarations.
+    Tables(NodeArgs),
     /// Shows the cluster, its links and its busiest tables, live.
     Top(NodeArgs),
     /// Prints the value of a key.
@@ -83,7 +95,7 @@ pub enum Command {
     /// Shows the progress of a node's first syncs, until all tables are complete.
     JoinProgress(AtNode<ProgressArgs>),
     /// Previews the merge of tables that wait for an operator.
-    Join(AtNode<JoinArgs>),
+    Preview(AtNode<PreviewArgs>),
     /// Merges a table with the islands that it is kept apart from.
     Approve(AtNode<TableArgs>),
     /// Replaces the other islands' changes to a table by those of the asked node's island.
@@ -93,6 +105,8 @@ pub enum Command {
     /// Lets strict tables go on from one node's log, after most voters are lost for good.
     /// Acknowledged writes may be lost.
     Recover(AtNode<RecoverArgs>),
+    /// Finishes a rolling upgrade.
+    Upgrade(UpgradeArgs),
     /// Creates a table on all nodes.
     Create(AtNode<CreateArgs>),
     /// Alters the declaration of a table while the cluster runs. Options left out stay unchanged.
@@ -104,7 +118,8 @@ pub enum Command {
     /// Makes certificates for nodes, which show them to clients and to each other.
     Certs(CertsArgs),
     /// Says who may do what at the ports of a configuration, and what is weak. Exit status: 0
-    /// nothing is weak, 1 something is, 2 `serve` would refuse the configuration.
+    /// nothing is weak, 1 something is, 2 `serve` would refuse the configuration. Without any
+    /// setting it checks /etc/tombolo/tombolo.toml, if that exists.
     Check(Box<ServeArgs>),
     /// Backs up the tables of a running node into a file.
     Backup(AtNode<BackupArgs>),
@@ -408,12 +423,9 @@ pub struct ProgressArgs {
     pub once: bool,
 }
 
-/// Options of `tombolo join`.
+/// Options of `tombolo preview`.
 #[derive(Args, Clone, Debug)]
-pub struct JoinArgs {
-    /// Only shows a preview. `tombolo approve TABLE` merges.
-    #[arg(long)]
-    pub dry_run: bool,
+pub struct PreviewArgs {
     /// Shows only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,

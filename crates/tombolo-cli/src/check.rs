@@ -10,7 +10,7 @@ use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
-use crate::config::Config;
+use crate::config::{Config, Sources};
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
 use crate::terminal::print_line;
@@ -20,15 +20,25 @@ use crate::terminal::print_line;
 const WEAK_SECRET: usize = 16;
 const WEAK_PASSWORD: usize = 12;
 
+/// The configuration of the packaged service.
+const PACKAGED: &str = "/etc/tombolo/tombolo.toml";
+
 /// Runs `tombolo check`.
 pub fn run(args: &ServeArgs) -> Exit {
-    let config = Config::read(args.config.as_deref(), &args.settings)?;
+    let given = Sources::collect(None, &args.settings, |name| std::env::var(name).ok());
+    let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
+    let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
+    if packaged.is_some() {
+        print_line(format!("the configuration of the service, {PACKAGED}:"));
+    }
+    let file = args.config.as_deref().or(packaged);
+    let config = Config::read(file, &args.settings)?;
     doors(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty()
         || config.password.is_some()
         || config.discovery.iter().any(|source| has_password(source));
-    let settings = args.config.as_deref().filter(|_| has_credentials);
+    let settings = file.filter(|_| has_credentials);
     let private = [
         settings,
         config.tls_key.as_deref(),
@@ -224,7 +234,7 @@ fn certificates(config: &Config) -> anyhow::Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Flags, Sources};
+    use crate::config::Flags;
 
     fn config<const N: usize>(flags: [(&'static str, &str); N]) -> Config {
         Config::new(&Sources::collect(None, &Flags::from(flags), |_| None).unwrap()).unwrap()

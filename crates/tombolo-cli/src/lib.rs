@@ -31,6 +31,7 @@ pub mod tables;
 pub mod terminal;
 mod text;
 pub mod top;
+pub mod upgrade;
 pub mod verify;
 
 use std::process::ExitCode;
@@ -61,6 +62,8 @@ fn run(cli: Cli) -> Exit {
     match cli.command {
         Command::Serve(args) => serve::run(&args),
         Command::Status(asked) => asked.run(status::run),
+        Command::Members(args) => status::members(&Api::new(&args.http)),
+        Command::Tables(args) => status::tables(&Api::new(&args.http)),
         Command::Top(args) => top::run(&Api::new(&args.http)),
         Command::Get(asked) => asked.run(data::get),
         Command::Set(asked) => asked.run(data::set),
@@ -75,11 +78,12 @@ fn run(cli: Cli) -> Exit {
         Command::Undo(asked) => asked.run(conflicts::undo),
         Command::Verify(args) => verify::run(&args),
         Command::JoinProgress(asked) => asked.run(join::progress),
-        Command::Join(asked) => asked.run(join::look),
+        Command::Preview(asked) => asked.run(join::preview),
         Command::Approve(asked) => asked.run(join::approve),
         Command::Choose(asked) => asked.run(join::choose),
         Command::Forget(asked) => asked.run(forget::run),
         Command::Recover(asked) => asked.run(recover::run),
+        Command::Upgrade(args) => upgrade::run(&args),
         Command::Create(asked) => asked.run(tables::create),
         Command::Alter(asked) => asked.run(tables::alter),
         Command::Drop(asked) => asked.run(tables::drop),

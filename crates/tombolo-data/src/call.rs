@@ -202,3 +202,98 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     }
     Ok(Vec::new())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::encoding::StreamId;
+    use crate::list::End;
+    use crate::operation::{Edit, Expect, Expiry};
+    use std::time::{Duration, UNIX_EPOCH};
+
+    include!("../../../frozen/check.rs");
+
+    fn bytes(text: &str) -> Box<[u8]> {
+        text.as_bytes().into()
+    }
+
+    #[test]
+    fn calls_and_proposals_are_frozen() {
+        for pressure in [Pressure::None, Pressure::Short, Pressure::Full, Pressure::Over] {
+            let call = Call { is_long: true, pressure, ..Call::of_restore(b"pieces") };
+            assert_frozen(&format!("call-{pressure:?}"), &call.encode());
+        }
+        let writes = vec![
+            Proposed::Put { record: b"a", value: b"b", expires: Some(1), owner: Some(2) },
+            Proposed::Renew { record: b"c", expires: Some(3) },
+            Proposed::Delete { record: b"d" },
+            Proposed::Retract { record: b"e" },
+        ];
+        assert_frozen("proposal", &encode(&(PROPOSAL, writes)));
+    }
+
+    #[test]
+    fn operations_are_frozen() {
+        let second = Duration::from_millis(1_500);
+        let id = StreamId { ms: 1, seq: 2 };
+        let edits = [
+            Edit::Put { value: bytes("v"), expiry: Expiry::Default },
+            Edit::Delete,
+            Edit::Expire(Expiry::Keep),
+            Edit::Expire(Expiry::KeepOr(second)),
+            Edit::Expire(Expiry::In(second)),
+            Edit::Expire(Expiry::At(UNIX_EPOCH + second)),
+            Edit::Append(bytes("v")),
+            Edit::Add(-1),
+            Edit::AddFloat(0.5),
+            Edit::PutField(bytes("f"), bytes("v")),
+            Edit::AddToField(bytes("f"), 1),
+            Edit::RemoveField(bytes("f")),
+            Edit::PutMember(bytes("m")),
+            Edit::RemoveMember(bytes("m")),
+            Edit::PutScore(bytes("m"), 0.5),
+            Edit::AddToScore(bytes("m"), 0.5),
+            Edit::RemoveScore(bytes("m")),
+            Edit::Push(End::Left, bytes("e")),
+            Edit::Pop(End::Right),
+            Edit::MoveTo(bytes("k")),
+            Edit::RemoveElement(bytes("e")),
+            Edit::AddEntry(vec![bytes("f"), bytes("v")]),
+            Edit::RemoveEntry(id),
+            Edit::TrimEntries(3),
+            Edit::CreateGroup("g".into()),
+            Edit::RemoveGroup("g".into()),
+            Edit::Deliver { group: "g".into(), consumer: "c".into(), count: 3 },
+            Edit::Claim { group: "g".into(), consumer: "c".into(), count: 3, idle: second },
+            Edit::Acknowledge("g".into(), id),
+        ];
+        let mut operations = edits.map(|edit| AtomicOp::new("key", edit));
+        operations[0].tell_previous = true;
+        operations[1].expect = Expect::Absent;
+        operations[2].expect = Expect::Present;
+        operations[3].expect = Expect::Value(bytes("v"));
+        assert_frozen("operations", &Call::of_operations(&operations, &mut Vec::new()).encode());
+    }
+
+    #[test]
+    fn results_are_frozen() {
+        let results = [AtomicResult::Done(Some(bytes("v"))), AtomicResult::Unmet(None)];
+        assert_frozen("results", &encode(&results));
+        let errors = [
+            TransactionError::WrongType,
+            TransactionError::NotAnInteger,
+            TransactionError::NotAFloat,
+            TransactionError::OutOfRange,
+            TransactionError::TooLarge { size: 2, limit: 1 },
+            TransactionError::MemoryFull,
+            TransactionError::OnlyStrings,
+            TransactionError::Reserved,
+            TransactionError::Halted,
+            TransactionError::ReadOnly,
+            TransactionError::IdTooLow,
+            TransactionError::NoFields,
+            TransactionError::NoGroup,
+        ];
+        assert_frozen("errors", &encode(&errors));
+    }
+}

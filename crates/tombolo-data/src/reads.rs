@@ -140,3 +140,18 @@ fn of_members(found: Option<&dyn Collection>) -> u64 {
 fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
     found.and_then(Collection::lifetime).map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    include!("../../../frozen/check.rs");
+
+    #[test]
+    fn reads_are_frozen() {
+        let seen = Seen { record: Some(1), members: Some(2), lifetime: Some(3) };
+        let keys = [(b"key"[..].into(), seen)].into();
+        let reads = Reads { keys, is_torn: true, checked: Some([(4, 5)].into()), leader: Some(6) };
+        assert_frozen("reads", &postcard::to_extend(&reads, Vec::new()).unwrap());
+    }
+}

@@ -2,13 +2,11 @@
 
 use crate::rules::Charter;
 use crate::types::Seat;
+use crate::versions::IDENTITY;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
-
-/// The beginning of an identity, with the version of its format.
-const MAGIC: &[u8] = b"tombolo identity 1\n";
 
 pub(crate) struct Directory(pub(crate) PathBuf);
 
@@ -28,7 +26,7 @@ impl Directory {
         };
         let checked = bytes.split_last_chunk().filter(|(body, sum)| **sum == checksum(body));
         let identity =
-            checked.and_then(|(body, _)| postcard::from_bytes(body.strip_prefix(MAGIC)?).ok());
+            checked.and_then(|(body, _)| postcard::from_bytes(body.strip_prefix(IDENTITY)?).ok());
         identity.map(Some).ok_or_else(|| io::Error::other("the file `identity` is damaged"))
     }
 
@@ -37,7 +35,7 @@ impl Directory {
     pub(crate) fn bind(&self, seat: Seat, charter: &Charter) -> io::Result<()> {
         let previous = self.identity()?.map(|(seat, _)| self.of(seat));
         let mut bytes =
-            postcard::to_extend(&(seat, charter), MAGIC.to_vec()).map_err(io::Error::other)?;
+            postcard::to_extend(&(seat, charter), IDENTITY.to_vec()).map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
         let temporary = self.0.join("identity.tmp");
         create_private(&temporary)?.write_all(&bytes)?;

@@ -1,11 +1,14 @@
 //! The group as its host uses it.
 
+use crate::directory::Directory;
 use crate::host::Host;
 use crate::network::{Call, Message, Network};
 use crate::replica::Replica;
 use crate::types::Command;
+use crate::versions;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
@@ -67,6 +70,18 @@ impl Group {
             hurried: Mutex::new(Instant::now()),
             roused: Notify::new(),
         }
+    }
+
+    /// Finds a file in `dir` that is of another release, or that this process must not read.
+    /// Returns it with the cause and the remedy. Damage is left to [`Group::run`].
+    pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
+        let look = |file: PathBuf, magic| versions::obstacle(&file, magic).map(|why| (file, why));
+        look(dir.join("identity"), versions::IDENTITY).or_else(|| {
+            let directory = Directory(dir.to_owned());
+            let seat = directory.of(directory.identity().ok()??.0);
+            look(seat.join("log"), versions::LOG)
+                .or_else(|| look(seat.join("snapshot"), versions::SNAPSHOT))
+        })
     }
 
     /// Makes this node and its peers tell each other where they stand. Until then they are silent.

@@ -17,6 +17,7 @@ mod rules;
 mod snapshot;
 mod status;
 mod types;
+mod versions;
 
 pub use group::{Deposed, Group, Leader};
 pub use host::{Capture, Host, Surroundings};

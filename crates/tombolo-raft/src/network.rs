@@ -243,3 +243,72 @@ impl Client {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rules::Charter;
+    use crate::types::{Command, Entry};
+    use openraft::testing::log_id;
+    use openraft::{EntryPayload, Membership};
+
+    include!("../../../frozen/check.rs");
+
+    fn check(name: &str, message: &Message) {
+        assert_frozen(name, &postcard::to_stdvec(message).unwrap());
+    }
+
+    #[test]
+    fn the_hello_is_frozen() {
+        let standing = Standing {
+            seat: 1,
+            charter: Some(Charter { id: 2, recoveries: 3, founders: [(4, "n1".into())].into() }),
+            can_vote: true,
+            has_fault: false,
+            has_entries: true,
+            wants_group: false,
+            backs: Some(5),
+        };
+        let member = StrictMember { name: "n1".into(), votes: true, up: false, lag: Some(6) };
+        let last_entry = Some(log_id::<Types>(7, 8, 9));
+        let hello = Hello { standing, leads: Some(vec![member]), has_leader: true, last_entry };
+        check("raft-hello", &Message::Hello(Box::new(hello)));
+    }
+
+    #[test]
+    fn calls_and_returns_are_frozen() {
+        let vote = Vote::new(1, 2);
+        let id = log_id::<Types>(3, 4, 5);
+        let nodes = BTreeMap::from([(4, "n1".to_owned())]);
+        let payloads = [
+            EntryPayload::Blank,
+            EntryPayload::Normal(Command(Bytes::from_static(b"command"))),
+            EntryPayload::Membership(Membership::new(vec![[4].into()], nodes).unwrap()),
+        ];
+        let entries = payloads.map(|payload| Entry { log_id: id, payload }).into();
+        let last = Some(id);
+        let append = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: None };
+        for call in [
+            Call::Append(append),
+            Call::PreVote(VoteRequest::new(vote, last)),
+            Call::Vote(VoteRequest::new(vote, last)),
+            Call::Transfer(TransferLeaderRequest::new(vote, 6, last)),
+            Call::Piece(6, 7, Bytes::from_static(b"piece")),
+            Call::Install(6, vote),
+        ] {
+            check("raft-call", &Message::Call(8, 9, call));
+        }
+        for result in [
+            Return::Append(AppendEntriesResponse::Success),
+            Return::Append(AppendEntriesResponse::PartialSuccess(last)),
+            Return::Append(AppendEntriesResponse::Conflict),
+            Return::Append(AppendEntriesResponse::HigherVote(vote)),
+            Return::Vote(VoteResponse::new(vote, last, true)),
+            Return::Transfer(Ok(())),
+            Return::Piece,
+            Return::Install(SnapshotResponse::new(vote)),
+        ] {
+            check("raft-return", &Message::Return(8, Some(result)));
+        }
+    }
+}

@@ -1,14 +1,18 @@
-//! Snapshots: the host's state, followed by its place in the log and a checksum of both.
+//! Snapshots: a version, the host's state, its place in the log, and a checksum of all.
 
 use crate::directory::{create_private, rename_durably};
 use crate::types::Meta;
+use crate::versions::SNAPSHOT;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Bytes at the end of a snapshot: the length of the state, and the checksum of all before.
+/// Bytes at the end of a snapshot: the end of the state, and the checksum of all before.
 const TRAILER: u64 = 16;
+
+/// Offset of the state.
+const START: u64 = SNAPSHOT.len() as u64;
 
 /// A file, or memory in its place.
 trait Medium: Read + Write + Seek + Send + Sync {}
@@ -74,12 +78,13 @@ impl Snapshot {
         state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut out = Hashing(BufWriter::new(&mut self.bytes), Xxh3::new(), 0);
+        out.write_all(SNAPSHOT)?;
         state(&mut out)?;
         let length = out.2;
         out.write_all(&postcard::to_stdvec(meta).map_err(io::Error::other)?)?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&out.1.digest().to_le_bytes())?;
-        out.flush().map(|()| length)
+        out.flush().map(|()| length - START)
     }
 
     /// Appends a piece of another node's snapshot.
@@ -95,7 +100,7 @@ impl Snapshot {
         Ok(piece)
     }
 
-    /// Returns the length of the state, the offset of the trailer, and the checksum.
+    /// Returns the end of the state, the offset of the trailer, and the checksum.
     fn trailer(&mut self) -> io::Result<(u64, u64, u64)> {
         let end = self.bytes.seek(SeekFrom::End(0))?.checked_sub(TRAILER).ok_or_else(damaged)?;
         let trailer = self.piece(end, TRAILER)?;
@@ -109,7 +114,7 @@ impl Snapshot {
         let mut hashed = Hashing(io::sink(), Xxh3::new(), 0);
         self.bytes.rewind()?;
         io::copy(&mut (&mut self.bytes).take(end + TRAILER / 2), &mut hashed)?;
-        if hashed.1.digest() != checksum {
+        if hashed.1.digest() != checksum || self.piece(0, START)? != SNAPSHOT {
             return Err(damaged());
         }
         postcard::from_bytes(&self.piece(length, end.saturating_sub(length))?).or(Err(damaged()))
@@ -117,8 +122,8 @@ impl Snapshot {
 
     /// Returns the length of the host's state, and its bytes.
     pub(crate) fn state(&mut self) -> io::Result<(u64, impl Read)> {
-        let (length, ..) = self.trailer()?;
-        self.bytes.rewind()?;
+        let length = self.trailer()?.0.saturating_sub(START);
+        self.bytes.seek(SeekFrom::Start(START))?;
         Ok((length, BufReader::new((&mut self.bytes).take(length))))
     }
 

@@ -16,6 +16,14 @@ pub(crate) fn type_name(of: CollectionType) -> &'static str {
     }
 }
 
+/// Returns the number of members, or of the entries of a stream.
+pub(crate) fn length(members: &Members) -> usize {
+    match members.of() {
+        CollectionType::Stream => Stream::from(members.clone()).len(),
+        _ => members.len(),
+    }
+}
+
 /// Returns the value of a field, the score of a member of a sorted set, or an element.
 pub(crate) fn value_of(of: CollectionType, member: Member<'_>) -> Value {
     match of {

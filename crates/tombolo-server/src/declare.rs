@@ -69,9 +69,14 @@ impl DeclarationChanges {
     pub(crate) fn declaration(self) -> Declaration {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
+        let mut usual = Declaration::default();
+        // The usual policy cannot hide records. Under `newest`, readers see the same values.
+        if self.owner_down == Some(OwnerDown::Hide) {
+            usual.policy = Policy::Newest;
+        }
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
-        Declaration { ttl, max_memory, ..self.over(Declaration::default()) }
+        Declaration { ttl, max_memory, ..self.over(usual) }
     }
 
     /// Applies the changes to an existing declaration. Kind and fragments are applied too, although

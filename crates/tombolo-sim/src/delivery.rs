@@ -117,6 +117,8 @@ impl World {
             Frame::Ping { .. }
             | Frame::Pong { .. }
             | Frame::Busy
+            | Frame::Releases(_)
+            | Frame::Memory { .. }
             | Frame::Strict(_)
             | Frame::Relayed { .. }
             | Frame::Taken { .. }

@@ -26,13 +26,13 @@ default!(Status {
     name, cluster, cluster_names, secrets, version, address, verdict, verdict_line, ready, missing,
     members, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
     unavailable, joined, peer_tables, strict, freshness, paths, downs, long_tasks, faults,
-    snapshots, memory, certificates
+    snapshots, memory, certificates, level
 });
 
 default!(LinkStatus {
     since: UNIX_EPOCH, last_heard: UNIX_EPOCH;
     peer, old_secret, old_cluster_name, encrypted, lag_ops, lag_bytes, round_trip, bytes_in,
-    bytes_out, ops_in, ops_out, overflows
+    bytes_out, ops_in, ops_out, overflows, memory_used, memory_limit
 });
 
 default!(ProgressStatus {
@@ -77,7 +77,7 @@ default!(BackendStatus {
 
 default!(MemberStatus {
     state: MemberState::Down, since: UNIX_EPOCH, started: UNIX_EPOCH, evidence: Evidence::None;
-    name, address, linked_to, is_self
+    name, address, linked_to, is_self, release, protocol_min, protocol_max
 });
 
 default!(CertificateStatus {

@@ -11,6 +11,8 @@ pub struct DiscoveryStatus {
     pub works: bool,
     /// Addresses that the back-ends have found.
     pub addresses: Vec<String>,
+    /// Number of nodes that the settings name: `expect`, or else the addresses of `join`.
+    pub expected: usize,
     /// Errors of the last requests, if any.
     pub error: Option<String>,
     /// Result of contacting each address.

@@ -31,6 +31,9 @@ pub struct Status {
     pub secrets: usize,
     /// Version of Tombolo.
     pub version: String,
+    /// Level of the cluster: the version of the protocol that this node writes. An upgrade is
+    /// unfinished while the `protocol_max` of a member is higher.
+    pub level: u16,
     /// Address that the node advertises to other nodes.
     pub address: String,
     /// Start time of the process.
@@ -153,6 +156,12 @@ pub struct MemberStatus {
     pub linked_to: Vec<String>,
     /// True for the node that made this status.
     pub is_self: bool,
+    /// Release of Tombolo that the member runs, or ran last. `None` until this node hears of it.
+    pub release: Option<String>,
+    /// Lowest version of the protocol that this release speaks.
+    pub protocol_min: Option<u16>,
+    /// Highest version of the protocol that this release speaks.
+    pub protocol_max: Option<u16>,
 }
 
 /// A link that is up.
@@ -190,6 +199,10 @@ pub struct LinkStatus {
     pub ops_out: u64,
     /// Number of times that the send queue overflowed and was dropped. The peer recovers by a sync.
     pub overflows: u64,
+    /// Bytes of memory that the peer uses. `None` until it has reported them.
+    pub memory_used: Option<u64>,
+    /// Memory limit of the peer in bytes, if it has reported one.
+    pub memory_limit: Option<u64>,
 }
 
 /// A certificate that a node presents, or the authority against which it verifies those of others.
@@ -353,11 +366,13 @@ pub struct SnapshotStatus {
     /// Interval at which a table that changed is written.
     #[serde(rename = "every_ms", with = "json::millis")]
     pub every: Duration,
+    /// Latest time at which the snapshots had all changes. It also advances while nothing changes.
+    /// `None` until the first complete round of this process.
+    #[serde(default, with = "json::maybe_time")]
+    pub saved_until: Option<SystemTime>,
     /// Error of the last attempt to write a snapshot, cleared by the next success. The node keeps
     /// running meanwhile.
     pub error: Option<String>,
-    /// Files that could not be loaded at the start, each with the place that it was moved to.
-    pub set_aside: Vec<String>,
     /// Newest snapshot of each table. For a table with fragments: the oldest fragment's time and
     /// the total size.
     pub tables: BTreeMap<String, TableSnapshot>,

@@ -51,6 +51,7 @@ mod op;
 mod packet;
 mod parts;
 mod read;
+mod releases;
 mod route;
 mod strict;
 mod sync;
@@ -64,13 +65,14 @@ pub use frame::{
     FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME, MAX_RECORD, split,
 };
 pub use message::{
-    Follows, Frame, decode_frame, encode_busy, encode_message, encode_ping, encode_pong,
-    encode_taken, is_batch,
+    Follows, Frame, decode_frame, encode_busy, encode_memory, encode_message, encode_ping,
+    encode_pong, encode_taken, is_batch,
 };
 pub use op::{decode_op, encode_op, op_key};
 pub use packet::{
     LARGE_PACKET, PACKET_HEAD, PacketError, checksum, frames, packet, packet_size, split_packet,
 };
+pub use releases::{Release, Releases, encode_releases};
 pub use route::relayed_ops;
 pub use strict::encode_strict;
 pub use topics::{Subscribers, encode_published, encode_subscribers, encode_used};

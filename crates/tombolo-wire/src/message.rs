@@ -11,6 +11,7 @@ use crate::parts::{
     write_vector,
 };
 use crate::read::{Read, Reader};
+use crate::releases::{RELEASES, Releases, read_releases};
 use crate::route::RELAYED;
 use crate::strict::STRICT;
 use crate::sync::{read_body, write_body};
@@ -39,6 +40,7 @@ const JOIN: u8 = 19;
 const DROPPED: u8 = 22;
 const BUSY: u8 = 23;
 const RELEASED: u8 = 25;
+const MEMORY: u8 = 30;
 
 const JOIN_STATES: Tags<JoinState> =
     &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
@@ -84,6 +86,13 @@ pub enum Frame<'a> {
     },
     /// A sign of life from a peer that is at work on something large, and answers late.
     Busy,
+    /// The peer's use of memory, for the status.
+    Memory {
+        /// Bytes in use.
+        used: u64,
+        /// The limit in bytes, if there is one.
+        limit: Option<u64>,
+    },
     /// Flow control of syncs: the amount of sync data that the peer has processed.
     Taken {
         /// Number of bytes since the link came up, including the length of each frame.
@@ -111,6 +120,8 @@ pub enum Frame<'a> {
     Subscribers(Subscribers<'a>),
     /// A message about the strict tables, borrowed from the frame.
     Strict(&'a [u8]),
+    /// The level of the peer, and the releases that it knows of.
+    Releases(Releases),
 }
 
 /// Decodes a frame from the peer `from`, beginning with its kind. `replaces` is a buffer for the
@@ -140,6 +151,10 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         PING => Frame::Ping { sent: reader.rename("ping").u64("sent")? },
         PONG => Frame::Pong { sent: reader.rename("pong").u64("sent")? },
         BUSY => Frame::Busy,
+        MEMORY => Frame::Memory {
+            used: reader.rename("memory").u64("used")?,
+            limit: Some(reader.u64("limit")?).filter(|limit| *limit != u64::MAX),
+        },
         RELAYED => {
             reader.rename("relayed");
             let origin = Incarnation(reader.u64("origin")?);
@@ -149,6 +164,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
         DUMP_ASK => dump::read_ask(&mut reader)?,
         DUMP_PART => dump::read_part(&mut reader)?,
         STRICT => Frame::Strict(reader.remainder()),
+        RELEASES => Frame::Releases(read_releases(&mut reader)?),
         USED => topics::read_used(&mut reader)?,
         PUBLISHED => topics::read_published(&mut reader)?,
         SUBSCRIBERS => topics::read_subscribers(&mut reader)?,
@@ -279,6 +295,14 @@ pub fn encode_busy(out: &mut Vec<u8>) {
     framed(out, BUSY, |_| ());
 }
 
+/// Appends a frame with the sender's use of memory and its limit, in bytes.
+pub fn encode_memory(out: &mut Vec<u8>, used: u64, limit: Option<u64>) {
+    framed(out, MEMORY, |out| {
+        write::u64(out, used);
+        write::u64(out, limit.unwrap_or(u64::MAX));
+    });
+}
+
 /// Appends a frame with the number of bytes of sync data that were processed.
 pub fn encode_taken(out: &mut Vec<u8>, bytes: u64) {
     framed(out, TAKEN, |out| write::u64(out, bytes));
@@ -312,7 +336,7 @@ impl Follows {
     pub fn of(frame: &[u8]) -> Follows {
         let of_op = |op| Some(op_key(op)?.0);
         let table = match frame {
-            [PING | TAKEN | STRICT, ..] => return Follows::Nothing,
+            [PING | MEMORY | TAKEN | STRICT, ..] => return Follows::Nothing,
             [PONG | BUSY | ASK_CLOCK | CLOCK, ..] => return Follows::Ops,
             [ACK | ATOMIC | SYNC, rest @ ..] => read_table(&mut Reader::new("table", rest)).ok(),
             // The first op comes after the count and its own length.

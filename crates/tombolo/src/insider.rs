@@ -40,6 +40,7 @@ struct Insider {
 /// Settings of an insider for its handshakes.
 fn local(id: &NodeId) -> Local {
     Local {
+        level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
         id: id.clone(),
         clusters: vec!["tombolo".to_owned()],
         address: "127.0.0.1:1".to_owned(),

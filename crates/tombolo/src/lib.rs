@@ -8,6 +8,8 @@ mod clock;
 mod codec;
 mod database;
 mod engine;
+#[cfg(test)]
+mod frozen;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod handle;
@@ -30,7 +32,6 @@ mod typed;
 mod watch;
 
 pub use builder::NodeBuilder;
-pub use builder::start_error::StartError;
 pub use callback::events::{EventStream, NodeEvent};
 pub use codec::{Compact, DecodeError, EncodeError, EncodesAs};
 pub use database::{
@@ -39,6 +40,7 @@ pub use database::{
 };
 pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
+pub use model::start_error::StartError;
 pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
 pub use table::dump::DumpError;

@@ -1,7 +1,7 @@
 //! All settings of a node. One row defines a setting: its field of [`Config`], flag, environment
 //! variable, file key, `--help` and validation.
 //!
-//! A test compares the rows with the table in `docs/operations.md`.
+//! A test compares the rows with the table in `docs/configuration.md`.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -213,7 +213,7 @@ settings! {
     /// Allows POST /api/v1/drills/..., which cuts and restores links.
     "drills" drills: bool = TRUTH, default "false";
 
-    /// Log messages to write to stderr: info, debug, tombolo=debug, ...
+    /// Log messages to write to stderr, such as info, debug or tombolo=debug.
     "log" log: Targets = FILTER, default "info";
 
     /// Writes each log message as a JSON object.

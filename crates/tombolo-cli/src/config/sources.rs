@@ -154,6 +154,11 @@ impl Sources {
         Ok(Self(given))
     }
 
+    /// Returns true if no source gives any setting.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the name of the source that a setting was given by.
     pub(super) fn origin(&self, name: &str) -> &str {
         self.0.get(name).map_or("", |(_, origin)| origin)

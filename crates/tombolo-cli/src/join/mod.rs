@@ -1,4 +1,4 @@
-//! `tombolo join-progress`, and the commands for tables that wait to be merged: `join --dry-run`,
+//! `tombolo join-progress`, and the commands for tables that wait to be merged: `preview`,
 //! `approve` and `choose`.
 
 mod progress;
@@ -8,23 +8,18 @@ mod tests;
 
 use std::process::ExitCode;
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
 use serde_json::json;
 
-use crate::args::{JoinArgs, TableArgs};
+use crate::args::{PreviewArgs, TableArgs};
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::Exit;
-use crate::misuse::Misuse;
 use crate::terminal::{print_line, wants_colours};
 
 pub use progress::run as progress;
 
-/// Runs `tombolo join --dry-run`.
-pub fn look(api: &Api, args: &JoinArgs) -> Exit {
-    let no_dry_run = "islands merge by themselves unless a table is declared merge=hold. \
-                      `tombolo join --dry-run` lists the tables that wait, `tombolo approve TABLE` \
-                      merges one";
-    ensure!(args.dry_run, Misuse(no_dry_run.to_owned()));
+/// Runs `tombolo preview`.
+pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {
     let view = api.status(STATUS_WITHIN)?;
     let table = args.table.as_deref();
     // Without this check, a misspelt name would look like a table with nothing to merge.

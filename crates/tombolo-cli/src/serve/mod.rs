@@ -6,6 +6,7 @@ mod log;
 mod memory;
 mod sentinel;
 mod signals;
+mod systemd;
 
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
@@ -123,6 +124,7 @@ async fn serve(
     let shutdown = CancellationToken::new();
     let mut servers =
         spawn_servers(listeners, &node, config, (tls, users), connections, &shutdown)?;
+    systemd::report_start(node.clone());
     let ended = tokio::select! {
         () = signals.next() => Ok(()),
         reason = node.stopped() => Err(anyhow::Error::new(reason).context("this node had to stop")),
@@ -186,8 +188,8 @@ async fn start(config: &Config, started_after: SystemTime) -> anyhow::Result<Nod
     if let Some(dir) = &config.data_dir {
         builder = builder.data_dir(dir).snapshot_every(config.snapshot_every);
     }
-    if let Some(name) = &config.name {
-        builder = builder.name(name);
+    if let Some(name) = config.name.clone().or_else(|| default_name(config)) {
+        builder = builder.name(&name);
     }
     if let Some(address) = &config.advertise {
         builder = builder.advertise(address);
@@ -265,8 +267,7 @@ fn spawn_servers(
         tls: resp.tls.clone(),
         drills: config.drills,
         max_connections: connections.http,
-        // The Redis server measures these times, and the metrics over HTTP show them.
-        ack_latencies: Arc::clone(&resp.ack_latencies),
+        activity: Arc::clone(&resp.activity),
     };
     let resp =
         resp::run(listeners.resp, sentinel.transpose()?, node.clone(), resp, shutdown.clone());
@@ -290,6 +291,17 @@ fn failure(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Error {
 fn names_of(node: &Node) -> Vec<String> {
     let address = node.status().address;
     let dialled = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
-    let system = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    vec![dialled.to_owned(), system]
+    vec![dialled.to_owned(), host_name()]
+}
+
+/// Returns the host name with the cluster port, unless the system is yet to choose that port. The
+/// library reads the host name from `/proc/sys`, which a service may not see.
+fn default_name(config: &Config) -> Option<String> {
+    let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
+    let (_, port) = address.rsplit_once(':')?;
+    (port != "0").then(|| format!("{}-{port}", host_name()))
+}
+
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

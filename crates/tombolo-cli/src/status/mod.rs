@@ -1,11 +1,14 @@
-//! `tombolo status`: fetches the status of one node and prints it.
+//! `tombolo status`: fetches the status of one node and prints it. `members` and `tables` print a
+//! part of it.
 
 mod render;
 #[cfg(test)]
 mod tests;
 
+use std::process::ExitCode;
+
 use tombolo::Status;
-use tombolo::status::{StrictStatus, Verdict};
+use tombolo::status::Verdict;
 
 use crate::args::StatusArgs;
 use crate::client::{Api, STATUS_WITHIN};
@@ -15,7 +18,7 @@ use crate::terminal::{print_json, wants_colours};
 pub use render::{held, how_far, in_order, render, verdict_line};
 
 /// Runs `tombolo status`. Exit status: 0 for a cluster that is whole or a node that is alone, 1 for
-/// any other state of the cluster and for a fault of strict tables, 2 if no node answers.
+/// any other state of the cluster and for a fault, 2 if no node answers.
 pub fn run(api: &Api, args: &StatusArgs) -> Exit {
     let text = api.status_text(STATUS_WITHIN)?;
     let view = api.parsed(&text)?;
@@ -25,7 +28,19 @@ pub fn run(api: &Api, args: &StatusArgs) -> Exit {
     } else {
         render(&view, wants_colours()).print();
     }
-    Ok(status_of(is_whole(&view) && !view.strict.as_ref().is_some_and(StrictStatus::has_fault)))
+    Ok(status_of(is_whole(&view) && !render::has_fault(&view)))
+}
+
+/// Runs `tombolo members`.
+pub fn members(api: &Api) -> Exit {
+    render::members(&api.status(STATUS_WITHIN)?).render("", wants_colours()).print();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `tombolo tables`.
+pub fn tables(api: &Api) -> Exit {
+    render::all_tables(&api.status(STATUS_WITHIN)?, wants_colours()).print();
+    Ok(ExitCode::SUCCESS)
 }
 
 /// True if the node can reach all members. A node without other members counts as whole.

@@ -17,11 +17,12 @@ pub fn render(view: &Status, colours: bool) -> Page {
     let mut page = verdict_line(view, colours);
     let running = age(view.started, view.now);
     let seen = format!(
-        "cluster {}, as {} at {} sees it, running for {running}, version {}, {}",
+        "cluster {}, as {} at {} sees it, running for {running}, version {}, level {}, {}",
         view.cluster,
         view.name,
         view.address,
         view.version,
+        view.level,
         memory(view)
     );
     page.toned(Tone::Faint, seen);
@@ -36,13 +37,38 @@ pub fn render(view: &Status, colours: bool) -> Page {
         page.gap().add("", &strict_members(group).render("", colours));
     }
     if !view.tables.is_empty() {
-        page.gap().add("", &tables(view).render("", colours));
-        page.gap().add("", &declarations(view).render("", colours));
+        page.gap().add("", &all_tables(view, colours));
     }
     if let Some(syncs) = syncs(view) {
         page.gap().add("", &syncs.render("", colours));
     }
     page
+}
+
+/// The sizes and states of the tables, and their declarations.
+pub(super) fn all_tables(view: &Status, colours: bool) -> Page {
+    let mut page = tables(view).render("", colours);
+    page.gap().add("", &declarations(view).render("", colours));
+    page
+}
+
+/// True if an operator has to act although the verdict may be good.
+pub(super) fn has_fault(view: &Status) -> bool {
+    view.strict.as_ref().is_some_and(StrictStatus::has_fault)
+        || view.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
+        || too_few(view).is_some()
+}
+
+/// A warning if fewer nodes are up than the settings name.
+fn too_few(view: &Status) -> Option<String> {
+    let up = view.members.iter().filter(|member| member.state == MemberState::Up).count();
+    let expected = view.discovery.expected;
+    (view.verdict != Verdict::Joining && up < expected).then(|| {
+        format!(
+            "only {up} of {expected} expected nodes are up: start the others, or correct --expect \
+             or --join"
+        )
+    })
 }
 
 /// The memory in use, and its limit.
@@ -59,7 +85,7 @@ fn memory(view: &Status) -> String {
 /// The verdict and its reason in one line.
 pub fn verdict_line(view: &Status, colours: bool) -> Page {
     let tone = match view.verdict {
-        _ if view.strict.as_ref().is_some_and(StrictStatus::has_fault) => Tone::Bad,
+        _ if has_fault(view) => Tone::Bad,
         Verdict::Whole | Verdict::Alone => Tone::Good,
         Verdict::Joining | Verdict::Converging | Verdict::Apart => Tone::Busy,
         _ => Tone::Bad,
@@ -86,6 +112,7 @@ fn remarks(view: &Status) -> Vec<String> {
     if !view.missing.is_empty() {
         lines.push(format!("not ready: {}", view.missing.join("; ")));
     }
+    lines.extend(too_few(view));
     if let Some(group) = &view.strict {
         let faults = group.unavailable.iter().chain(&group.alarms);
         lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
@@ -95,7 +122,7 @@ fn remarks(view: &Status) -> Vec<String> {
     }
     if view.rehearsing {
         let line = "a drill rehearses: tables are kept apart from whoever comes back, see \
-                    `tombolo join --dry-run`";
+                    `tombolo preview`";
         lines.push(line.to_owned());
     }
     if let Some(error) = &view.discovery.error {
@@ -115,11 +142,11 @@ fn remarks(view: &Status) -> Vec<String> {
         lines.extend(attention(table));
     }
     if let Some(snapshots) = &view.snapshots {
-        lines.extend(snapshots.set_aside.iter().cloned());
         let failed =
             |error| format!("no snapshot can be written in {}: {error}", snapshots.dir.display());
         lines.extend(snapshots.error.as_ref().map(failed));
     }
+    lines.extend(upgrade(view));
     let mut refusals: Vec<_> = view.refusals.iter().collect();
     refusals.sort_by_key(|refusal| std::cmp::Reverse(refusal.at));
     for refusal in refusals.into_iter().take(SHOWN_REFUSALS) {
@@ -129,6 +156,20 @@ fn remarks(view: &Status) -> Vec<String> {
     // The lines can contain names from other machines; escape sequences must not reach the
     // terminal.
     lines
+}
+
+/// Progress of an upgrade that is not finished.
+fn upgrade(view: &Status) -> Option<String> {
+    let highest = view.members.iter().filter_map(|member| member.protocol_max).max();
+    let goal = highest.filter(|goal| *goal > view.level)?;
+    let old = view.members.iter().filter(|member| member.protocol_max != highest);
+    let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
+    let next = if old.is_empty() {
+        "every member speaks it; `tombolo upgrade finish` ends the way back".to_owned()
+    } else {
+        format!("it waits for {}", old.join(", "))
+    };
+    Some(format!("an upgrade to protocol {goal} is under way: {next}"))
 }
 
 /// Progress of a change of the secret or the cluster name.
@@ -222,7 +263,7 @@ fn attention(table: &TableStatus) -> Vec<String> {
         table.held.iter().filter(|held| held.apart).map(|held| held.peer.as_str()).collect();
     if !apart.is_empty() {
         lines.push(format!(
-            "table {} is kept apart from {}'s, see `tombolo join --dry-run`",
+            "table {} is kept apart from {}'s, see `tombolo preview`",
             table.name,
             apart.join(", ")
         ));
@@ -237,7 +278,7 @@ fn attention(table: &TableStatus) -> Vec<String> {
     lines
 }
 
-fn members(view: &Status) -> Grid<&MemberStatus> {
+pub(super) fn members(view: &Status) -> Grid<&MemberStatus> {
     let mut members: Vec<&MemberStatus> = view.members.iter().collect();
     // Earlier processes of a name come before later ones.
     members.sort_by_key(|member| (&member.name, member.started));
@@ -260,6 +301,11 @@ fn members(view: &Status) -> Grid<&MemberStatus> {
         })
         .column(">SINCE", |member| age(member.since, view.now))
         .column(">STARTED", |member| age(member.started, view.now) + " ago")
+        .column("RELEASE", |member| member.release.as_deref().unwrap_or("-"))
+        .column("PROTOCOL", |member| match (member.protocol_min, member.protocol_max) {
+            (Some(lowest), Some(highest)) => format!("{lowest} to {highest}"),
+            _ => "-".to_owned(),
+        })
         .column("HEARS", hears)
 }
 

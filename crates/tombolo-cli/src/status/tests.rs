@@ -2,8 +2,8 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{
     BackendStatus, DiscoveryPhase, DiscoveryStatus, Evidence, HeldStatus, LedgerStatus, LinkStatus,
-    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, StrictMember, SyncStatus,
-    TableStatus,
+    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, StrictMember, StrictStatus,
+    SyncStatus, TableStatus,
 };
 
 use super::*;
@@ -14,6 +14,7 @@ fn view() -> Status {
         name: "n1".into(),
         cluster: "tombolo".into(),
         version: "0.1.0".into(),
+        level: 1,
         address: "127.0.0.1:7381".into(),
         started: at(1_000_000),
         now: at(1_125_000),
@@ -36,6 +37,8 @@ fn view() -> Status {
             lag_bytes: 1_572_864,
             last_heard: at(1_124_000),
             round_trip: Duration::from_micros(180),
+            memory_used: None,
+            memory_limit: None,
             bytes_in: 1,
             bytes_out: 2,
             ops_in: 3,
@@ -78,6 +81,9 @@ fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
         started: at(1_000_000),
         linked_to: linked_to.iter().map(|name| (*name).to_owned()).collect(),
         is_self: name == "n1",
+        release: (name != "n3").then(|| "0.1.0".into()),
+        protocol_min: (name != "n3").then_some(1),
+        protocol_max: (name != "n3").then_some(2),
     }
 }
 
@@ -85,14 +91,15 @@ fn member(name: &str, state: MemberState, linked_to: &[&str]) -> MemberStatus {
 fn a_status_is_readable_at_a_glance() {
     let golden = "\
 split: n1 does not hear n3
-cluster tombolo, as n1 at 127.0.0.1:7381 sees it, running for 2 min, version 0.1.0, \
+cluster tombolo, as n1 at 127.0.0.1:7381 sees it, running for 2 min, version 0.1.0, level 1, \
 memory 120 MiB of 360 MiB (33 %)
+an upgrade to protocol 2 is under way: it waits for n3
 refused 5 s ago, 10.0.0.9:7381: another cluster name?[2J
 
-MEMBER  ADDRESS       STATE  SINCE    STARTED  HEARS
-n1 *    127.0.0.1:n1  up      12 s  2 min ago  n2
-n2      127.0.0.1:n2  up      12 s  2 min ago  n1 n3
-n3      127.0.0.1:n3  down    12 s  2 min ago  -
+MEMBER  ADDRESS       STATE  SINCE    STARTED  RELEASE  PROTOCOL  HEARS
+n1 *    127.0.0.1:n1  up      12 s  2 min ago  0.1.0    1 to 2    n2
+n2      127.0.0.1:n2  up      12 s  2 min ago  0.1.0    1 to 2    n1 n3
+n3      127.0.0.1:n3  down    12 s  2 min ago  -        -         -
 
 LINK  LAG OPS  LAG BYTES  ROUND TRIP  LAST HEARD  OPS SENT  OPS RECEIVED  OVERFLOWS
 n2     12,345    1.5 MiB     0.18 ms     1 s ago     1,000             3          0
@@ -218,10 +225,10 @@ fn the_effects_of_a_split_are_shown() {
     table.held = vec![held];
     let text = render(&view, false);
     for line in [
-        "a drill rehearses: tables are kept apart from whoever comes back, see `tombolo join \
-         --dry-run`",
+        "a drill rehearses: tables are kept apart from whoever comes back, see `tombolo \
+         preview`",
         "table default: 2 keys wait for somebody to decide, see `tombolo conflicts`",
-        "table default is kept apart from n2's, see `tombolo join --dry-run`",
+        "table default is kept apart from n2's, see `tombolo preview`",
         "table default: the ledger dropped its 5 oldest conflicts, raise --ledger-bytes",
         "default  1,002,003  90 MiB           4      12         3          2  00000000000000ff  \
          kept apart from n2",

@@ -156,7 +156,7 @@ impl<'a> Round<'a> {
             let table = view.tables.iter().find(|table| table.name == self.table);
             if let Some(peers) = table.filter(|table| !table.held.is_empty()).map(held) {
                 lines.push(format!(
-                    "{} keeps it apart from {peers}: see `tombolo join --dry-run --http {}`",
+                    "{} keeps it apart from {peers}: see `tombolo preview --http {}`",
                     node.name,
                     node.api.address()
                 ));

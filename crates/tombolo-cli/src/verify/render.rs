@@ -50,7 +50,8 @@ fn verdict(report: &Report) -> (Tone, String) {
         (Tone::Busy, line)
     } else {
         let tables = grouped(report.tables.len() as u64);
-        (Tone::Good, format!("equal: {tables} tables on {nodes}"))
+        let noun = if report.tables.len() == 1 { "table" } else { "tables" };
+        (Tone::Good, format!("equal: {tables} {noun} on {nodes}"))
     }
 }
 

@@ -174,7 +174,7 @@ fn the_verdict_is_equal_only_if_every_member_was_compared() {
     assert!(render(&report, false).starts_with("equal on n1, n2, but not all members"));
     report.left_out.clear();
     assert!(report.is_equal());
-    assert!(render(&report, false).starts_with("equal: 1 tables on n1, n2\n"));
+    assert!(render(&report, false).starts_with("equal: 1 table on n1, n2\n"));
 }
 
 #[test]

@@ -56,6 +56,7 @@ async function splitAndHeal(page, redis) {
   await verdict(page, "split");
   await visit(page, "Cluster");
   await page.getByRole("img", { name: "Not heard from here: n2, n3." }).waitFor();
+  assert.equal(await page.getByRole("button", { name: "Forget" }).count(), 0);
   for (const client of redis) await client.call("SELECT", "carts");
   await redis[0].set("cart:17", '{"items": ["tent", "lamp"]}');
   await redis[1].set("cart:17", '{"items": ["tent", "map"]}');
@@ -95,7 +96,7 @@ async function resolve(page, problems, redis) {
 async function search(page) {
   await visit(page, "Data");
   await page.getByLabel("Table").fill("default");
-  await page.getByLabel("Key").fill("onerror");
+  await page.getByLabel("Key", { exact: true }).fill("onerror");
   // The keyboard alone is enough.
   await page.keyboard.press("Enter");
   const row = page.getByRole("row", { name: hostile });
@@ -118,7 +119,7 @@ async function browseTypes(page, redis) {
   await redis.set("shape:string", "text");
   await visit(page, "Data");
   await page.getByLabel("Table").fill("default");
-  await page.getByLabel("Key").fill("shape:*");
+  await page.getByLabel("Key", { exact: true }).fill("shape:*");
   await page.getByRole("button", { name: "Search" }).click();
   for (const [type, content] of [
     ["hash", "Oslo"],
@@ -130,9 +131,58 @@ async function browseTypes(page, redis) {
   ]) {
     const row = page.getByRole("row", { name: new RegExp(`shape:${type} ${type} .*${content}`) });
     await row.getByRole("button").click();
-    await page.getByRole("dialog").getByText(content).waitFor();
+    await page.getByRole("dialog").locator("code, pre").getByText(content).waitFor();
     await page.keyboard.press("Escape");
   }
+}
+
+async function pageEditAndDelete(page, redis) {
+  await redis.zadd("work:board", ...Array.from({ length: 5000 }, (_, n) => [n, `p${n}`]).flat());
+  await redis.set("work:note", "old", "EX", 1000);
+  for (let n = 1; n <= 51; n++) await redis.xadd("work:log", `${n}-0`, "step", n);
+  const board = await (await fetch(`${home}api/v1/records?table=default&match=work:b*`)).json();
+  assert.ok(board.records[0].bytes > 5000 * "p999".length, "the size is that of all members");
+  await page.getByLabel("Key", { exact: true }).fill("work:*");
+  await page.getByRole("button", { name: "Search" }).click();
+  await page.getByRole("cell", { name: "5,000 members" }).waitFor();
+  const keys = await page.getByRole("table").getByRole("button").allInnerTexts();
+  assert.deepEqual(keys, ["work:board", "work:log", "work:note"]);
+  const dialog = page.getByRole("dialog");
+  const press = (name) => dialog.getByRole("button", { name }).click();
+  for (const [key, row] of [
+    ["work:board", "p50 50"],
+    ["work:log", "51-0 step: 51"],
+  ]) {
+    await page.getByRole("button", { name: key }).click();
+    await press("Next");
+    await dialog.getByRole("row", { name: row }).waitFor();
+    page.once("dialog", (question) => question.accept());
+    await press("Delete");
+    await dialog.waitFor({ state: "detached" });
+    assert.equal(await redis.exists(key), 0);
+  }
+  await page.getByRole("button", { name: "work:note" }).click();
+  await press("Edit");
+  await dialog.getByLabel("Value").fill("new");
+  await press("Save");
+  await dialog.locator("pre", { hasText: "new" }).waitFor();
+  assert.equal(await redis.get("work:note"), "new");
+  assert.ok((await redis.ttl("work:note")) > 0, "an edit keeps the expiry");
+  await press("Close");
+}
+
+async function seeFigures(page, redis) {
+  await redis.config("SET", "slowlog-log-slower-than", "0");
+  await redis.get("a slow one");
+  await redis.config("SET", "slowlog-log-slower-than", "10000");
+  await visit(page, "Tables");
+  await page.getByRole("row", { name: `default ${await redis.dbsize()} ` }).waitFor();
+  await visit(page, "Cluster");
+  await page.getByRole("cell", { name: "get a slow one" }).waitFor();
+  await page.getByRole("row", { name: /^n3 .*up \d+\.\d+\.\d+ [\d.]+ [KM]iB/ }).waitFor();
+  await page.getByRole("img", { name: "Clients: 1" }).waitFor();
+  const timed = page.getByRole("img", { name: /p99: \d/ });
+  await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());
 }
 
 async function browseTyped(page) {
@@ -145,7 +195,7 @@ async function browseTyped(page) {
     assert.ok(answer.ok, await answer.text());
   }
   await page.getByLabel("Table").fill("flags");
-  await page.getByLabel("Key").fill("sign*");
+  await page.getByLabel("Key", { exact: true }).fill("sign*");
   await page.getByRole("button", { name: "Search" }).click();
   await page.getByRole("row", { name: /"signup" json \{"id":/ }).getByRole("button").click();
   await page.getByRole("dialog").getByText("18446744073709551615").waitFor();
@@ -163,6 +213,9 @@ async function lookWithoutWriting(browser, problems, redis) {
   await visit(page, "Conflicts");
   await page.getByText("The user guest may look at these, and not decide them.").waitFor();
   assert.equal(await page.getByRole("button").count(), 0, "a button that the user may not press");
+  await page.goto(`${home}#/data?table=default`);
+  await page.getByRole("button", { name: hostile }).click();
+  assert.deepEqual(await page.getByRole("dialog").getByRole("button").allInnerTexts(), ["Close"]);
   await page.close();
 }
 
@@ -183,7 +236,9 @@ async function main() {
   await resolve(page, problems, redis);
   await search(page);
   await browseTypes(page, redis[0]);
+  await pageEditAndDelete(page, redis[0]);
   await browseTyped(page);
+  await seeFigures(page, redis[0]);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
   await verdict(small, "whole");

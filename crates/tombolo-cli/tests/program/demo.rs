@@ -1,6 +1,7 @@
 //! `tombolo demo`: the tour, and the end of all node processes, however the demo ends.
 
 use std::net::TcpListener;
+use std::process::Command;
 
 use crate::common::{Process, free_ports, tombolo, wait_until};
 use rustix::process::Signal;
@@ -116,4 +117,48 @@ fn one_node_is_enough_for_the_demo_but_not_for_the_tour() {
     let mut many = demo(base_port, &["--nodes", "10"]);
     assert_eq!(many.wait().code(), Some(2));
     assert!(many.output().contains("1..=9"), "{}", many.output());
+}
+
+/// Runs a line of a session of the book against the demo on `base_port`. Returns what it printed.
+fn run_in_shell(line: &str, base_port: u16) -> String {
+    // redis-cli prints as on a terminal, and curl uses no proxy.
+    let line =
+        line.replace("redis-cli", "redis-cli --no-raw").replace("curl", "curl --noproxy '*'");
+    let line = line.replace("tombolo", env!("CARGO_BIN_EXE_tombolo"));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &line]).env("TOMBOLO_HTTP", format!("127.0.0.1:{}", base_port + 1));
+    let output = shell.output().unwrap();
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+fn the_session_of_getting_started_prints_what_the_page_shows() {
+    if !crate::discovery::wanted() {
+        return;
+    }
+    let base_port = free_ports(PORTS);
+    let demo = demo(base_port, &[]);
+    demo.wait_for_output("Ctrl-C ends all nodes");
+    let mut page = include_str!("../../../../docs/getting-started.md").to_owned();
+    for (before, offset) in [("-p ", 0), (":", 1), ("-p ", 10), ("-p ", 20)] {
+        let port = |base: u16| format!("{before}{}", base + offset);
+        page = page.replace(&port(7379), &port(base_port));
+    }
+    let sessions = page.split("```console").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let steps: Vec<&str> = sessions.flat_map(|session| session.split("\n$ ").skip(1)).collect();
+    assert!(!steps.is_empty());
+    for step in steps {
+        let (line, shown) = step.split_once('\n').unwrap_or((step, ""));
+        let only_reads = line.starts_with("tombolo") || line.contains(" get ");
+        wait_until(step, || {
+            let printed = run_in_shell(line, base_port);
+            let agrees = match shown.split_once('…') {
+                Some((start, _)) => printed.starts_with(start),
+                None => printed.trim_end() == shown.trim_end(),
+            };
+            // A reader types slowly enough for the cluster to settle. A write is made only once.
+            assert!(agrees || only_reads, "`{line}` printed {printed}");
+            agrees
+        });
+    }
 }

@@ -10,7 +10,7 @@ use crate::common::{Node, Process, free_ports, wait_for, wait_until, wait_until_
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-fn wanted() -> bool {
+pub fn wanted() -> bool {
     let wanted = std::env::var("TOMBOLO_TEST_SERVERS").is_ok_and(|value| value == "1");
     if !wanted {
         eprintln!("SKIPPED: TOMBOLO_TEST_SERVERS=1 is not set; use ./test");

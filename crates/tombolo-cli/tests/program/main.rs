@@ -9,6 +9,7 @@ mod demo;
 mod discovery;
 mod eviction;
 mod export;
+mod frozen;
 mod import;
 mod membership;
 mod operate;

@@ -1,4 +1,4 @@
-//! The operator's commands on a split cluster: conflicts, resolve, undo, verify, join, approve,
+//! The operator's commands on a split cluster: conflicts, resolve, undo, verify, preview, approve,
 //! choose, create, alter, join-progress.
 
 use std::time::Duration;
@@ -149,7 +149,7 @@ fn a_held_table_is_previewed_before_it_merges() {
     let nodes = trio(&["--drills"]);
     create(&nodes, &["plans", "--policy", "newest", "--merge", "hold"]);
     set(&nodes[0], "plans", "old", "1");
-    let none = done(&nodes[0], &["join", "--dry-run"]);
+    let none = done(&nodes[0], &["preview"]);
     assert!(none.starts_with("no table of n1 is kept apart from a node"), "{none}");
     assert!(refused(&nodes[0], &["approve", "plans"]).contains("not kept apart"));
 
@@ -161,10 +161,10 @@ fn a_held_table_is_previewed_before_it_merges() {
     assert_eq!(ask(&nodes[1], "plans", &["DEL", "old"]), Reply::Integer(1));
     heal(&nodes);
     wait_until("a preview", || {
-        let shown = done(&nodes[0], &["join", "--dry-run", "--table", "plans"]);
+        let shown = done(&nodes[0], &["preview", "--table", "plans"]);
         shown.contains("added: new") && shown.contains("deleted: old")
     });
-    let shown = done(&nodes[0], &["join", "--dry-run"]);
+    let shown = done(&nodes[0], &["preview"]);
     assert!(shown.contains("in conflict: both"), "{shown}");
     assert!(shown.contains("conflicts: the newest value stays"), "{shown}");
     assert!(shown.contains(&format!("tombolo approve plans --http {}", nodes[0].http())));
@@ -188,7 +188,7 @@ fn one_side_of_a_held_table_is_chosen() {
     set(&nodes[1], "plans", "both", "right");
     heal(&nodes);
     wait_until("two islands", || {
-        let shown = done(&nodes[0], &["join", "--dry-run"]);
+        let shown = done(&nodes[0], &["preview"]);
         shown.contains("in conflict: both") && !shown.contains("approve")
     });
     done(&nodes[0], &["choose", "plans"]);
@@ -209,7 +209,10 @@ fn tables_are_altered_while_the_cluster_runs() {
     });
     assert!(refused(&nodes[0], &["alter", "nothing", "--merge", "hold"]).contains("no table"));
     assert!(refused(&nodes[0], &["create", "12"]).contains("must not be a number"));
-    let error = refused(&nodes[0], &["create", "x", "--owner-down", "hide"]);
+    let error = refused(
+        &nodes[0],
+        &["create", "x", "--owner-down", "hide", "--policy", "last_writer_wins"],
+    );
     assert!(error.contains("declare policy=newest"), "{error}");
 }
 
@@ -277,10 +280,34 @@ fn the_first_sync_of_a_table_can_be_watched() {
 }
 
 #[test]
+fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
+    let node = Node::start("solo", &[]);
+    node.wait_until_ready();
+    let created = done(&node, &["create", "presence", "--owner-down", "hide"]);
+    assert!(created.contains("policy=newest owner_down=hide"), "{created}");
+    let tables = done(&node, &["tables"]);
+    assert!(tables.starts_with("TABLE") && tables.contains("\npresence "), "{tables}");
+    let members = done(&node, &["members"]);
+    assert!(members.starts_with("MEMBER") && members.contains("\nsolo *"), "{members}");
+}
+
+#[test]
+fn the_status_fails_with_fewer_nodes_than_expected() {
+    let mut nodes = trio(&[]);
+    wait_until_whole(&nodes);
+    done(&nodes[0], &["status"]);
+    nodes[2].process.signal(rustix::process::Signal::TERM);
+    nodes[2].process.wait();
+    let (code, out, _) = wait_for("the node has left", || {
+        Some(run(&nodes[0], &["status"])).filter(|(_, out, _)| out.starts_with("whole: 2 nodes"))
+    });
+    assert!(code == 1 && out.contains("only 2 of 3 expected nodes are up"), "{code}: {out}");
+}
+
+#[test]
 fn wrong_arguments_are_refused_before_any_request() {
     for (arguments, part) in [
-        (&["join"][..], "`tombolo join --dry-run` lists"),
-        (&["alter", "t"], "--policy, --owner-down, --merge, --ttl"),
+        (&["alter", "t"][..], "--policy, --owner-down, --merge, --ttl"),
         (&["alter", "t", "--policy", "lww"], "last_writer_wins"),
         (&["alter", "t", "--merge", "maybe"], "auto or hold"),
         (&["alter", "t", "--owner-down", "no"], "keep or hide"),
@@ -305,7 +332,7 @@ fn an_unreachable_node_is_reported_with_advice() {
         &["undo", "00"],
         &["verify"],
         &["join-progress"],
-        &["join", "--dry-run"],
+        &["preview"],
         &["approve", "t"],
         &["choose", "t"],
         &["create", "t"],

@@ -2,6 +2,8 @@
 
 use std::fs::{File, OpenOptions};
 use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Stdio;
 
 use crate::common::{Node, PATIENCE, Process, addresses, free_ports, tombolo, wait_until};
@@ -197,4 +199,37 @@ fn a_closed_stderr_does_not_stop_the_node() {
 fn a_log_that_nobody_reads_does_not_stop_the_node() {
     // The other end of this pipe stays open, but is never read.
     serve_with(Stdio::piped());
+}
+
+#[test]
+fn systemd_learns_when_the_ports_are_open_and_when_the_node_serves() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("notify").display().to_string();
+    let sockets = [
+        (format!("@{path}"), SocketAddr::from_abstract_name(&path).unwrap()),
+        (path.clone(), SocketAddr::from_pathname(&path).unwrap()),
+    ];
+    for (name, address) in sockets {
+        let socket = UnixDatagram::bind_addr(&address).unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        let report = || {
+            let mut bytes = [0; 256];
+            let length = socket.recv(&mut bytes).unwrap();
+            String::from_utf8_lossy(&bytes[..length]).into_owned()
+        };
+        let ports = free_ports(3);
+        let mut command = tombolo();
+        command.arg("serve").args(addresses(ports)).args(["--expect", "2"]);
+        command.env("NOTIFY_SOCKET", name);
+        let node = Node { process: Process::start(command), ports };
+
+        assert!(report().starts_with("READY=1\nSTATUS=Waiting"));
+        assert_eq!(node.request("GET", "/ready").code, 503);
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        node.process.wait_for_output(&format!("{host}-{} of cluster", ports + 2));
+
+        let _other = Node::start("other", &["--expect", "2", "--join", &node.cluster()]);
+        assert_eq!(report(), "STATUS=Serving");
+        assert_eq!(node.request("GET", "/ready").code, 200);
+    }
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::common::{Node, free_ports, tombolo, wait_for, wait_until};
+use crate::common::{Node, free_ports, tombolo, trio, wait_for, wait_until, wait_until_whole};
 use rustix::process::Signal;
 use tombolo_cli::client::{Client, Reply};
 
@@ -72,7 +72,6 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
         let value = node.call(&["GET", &number.to_string()]);
         assert_eq!(value, Reply::Bulk(Some(noise(number, 50_000))));
     }
-    assert_eq!(node.status().unwrap().snapshots.unwrap().set_aside, Vec::<String>::new());
 }
 
 #[test]
@@ -89,13 +88,58 @@ fn a_node_writes_a_last_snapshot_when_it_is_stopped() {
     let node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
     assert_eq!(node.call(&["GET", "k"]), Reply::Bulk(Some("v".into())));
-    // A damaged snapshot is reported in the log, and the node starts without it.
-    drop(node);
-    std::fs::write(file(&dir, ".snapshot").unwrap(), b"TOMBOLO\nbroken").unwrap();
-    let node = Node::start_on(ports, "solo", &arguments);
-    node.wait_until_ready();
-    assert_eq!(node.call(&["GET", "k"]), Reply::Bulk(None));
-    node.process.wait_for_output("the node starts with that table empty");
+}
+
+#[test]
+fn forgetting_a_dead_machine_lets_the_others_begin_despite_expect() {
+    let folder = tempfile::tempdir().unwrap();
+    let ports = [(); 3].map(|()| free_ports(3));
+    let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
+    let start = |at: usize| {
+        let name = format!("n{}", at + 1);
+        let dir = folder.path().join(&name);
+        let usual = ["--expect=3", "--snapshot-every=20ms", "--join", &join, "--data-dir"];
+        Node::start_on(ports[at], &name, &[&usual[..], &[dir.to_str().unwrap()]].concat())
+    };
+    let nodes = [0, 1, 2].map(start);
+    wait_until_whole(&nodes);
+    let saved = |node: &Node| Some(node.status()?.snapshots?.tables.get("default")?.bytes);
+    assert_eq!(nodes[0].call(&["SET", "k", &noise(1, 5_000)]), ok());
+    wait_until("snapshots", || nodes.iter().all(|node| saved(node) > Some(5_000)));
+    drop(nodes);
+    // The second time, the snapshots have n3 as a former member.
+    for _ in 0..2 {
+        let mut nodes = [0, 1].map(start);
+        wait_for("a status", || nodes[0].status());
+        let advice = "2 of 3 expected nodes are there; if a member is gone for good, run `tombolo \
+                      forget NAME`";
+        wait_until("advice", || nodes[0].request("GET", "/ready").body.contains(advice));
+        assert_eq!(run(&nodes[0], &["forget", "stranger"]).0, 1);
+        assert_eq!(run(&nodes[0], &["forget", "n3"]).0, 0);
+        for node in &nodes {
+            let value = Reply::Bulk(Some(noise(1, 5_000)));
+            wait_until("the value", || node.call(&["GET", "k"]) == value);
+        }
+        for node in &mut nodes {
+            node.process.signal(Signal::TERM);
+            node.process.wait();
+        }
+    }
+}
+
+#[test]
+fn only_the_node_that_stops_with_the_last_copy_says_that_data_is_lost() {
+    let says_so = |mut node: Node| {
+        node.process.signal(Signal::TERM);
+        assert_eq!(node.process.wait().code(), Some(0));
+        node.process.output().contains("DATA IS LOST")
+    };
+    let nodes = trio(&[]);
+    assert_eq!(nodes[0].call(&["SET", "k", "v"]), ok());
+    assert_eq!(nodes.map(says_so), [false, false, true]);
+    let empty = Node::start("empty", &[]);
+    empty.wait_until_ready();
+    assert!(!says_so(empty));
 }
 
 #[test]
@@ -112,6 +156,29 @@ fn a_last_snapshot_that_fails_is_told_by_the_exit_status() {
     node.process.signal(Signal::TERM);
     assert_eq!(node.process.wait().code(), Some(1));
     node.process.wait_for_output("the last snapshot could not be written");
+}
+
+#[test]
+fn snapshots_age_only_while_they_fail_and_the_status_fails_with_them() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = folder.path().join("data");
+    let arguments = ["--data-dir", dir.to_str().unwrap(), "--snapshot-every", "20ms"];
+    let node = Node::start("solo", &arguments);
+    node.wait_until_ready();
+    let snapshots = || node.status().unwrap().snapshots.unwrap();
+    let first = wait_for("the first snapshots", || snapshots().saved_until);
+    wait_until("idle tables count as saved", || snapshots().saved_until > Some(first));
+    assert_eq!(run(&node, &["status"]).0, 0);
+
+    std::fs::rename(&dir, folder.path().join("away")).unwrap();
+    assert_eq!(node.call(&["SET", "k", "v"]), ok());
+    let failing = wait_for("a failure", || Some(snapshots()).filter(|it| it.error.is_some()));
+    let (code, shown) = run(&node, &["status"]);
+    assert!(code == 1 && shown.contains("no snapshot can be written"), "{code}: {shown}");
+    assert_eq!(snapshots().saved_until, failing.saved_until);
+
+    std::fs::rename(folder.path().join("away"), &dir).unwrap();
+    wait_until("snapshots work again", || snapshots().saved_until > failing.saved_until);
 }
 
 fn run(node: &Node, arguments: &[&str]) -> (i32, String) {

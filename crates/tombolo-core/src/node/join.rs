@@ -19,7 +19,8 @@ use super::view::Unready;
 use crate::id::{Incarnation, TableId};
 use crate::message::{JoinState, Message};
 use crate::time::Millis;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
 use alloc::vec::Vec;
 
 /// This node's way into its cluster.
@@ -37,6 +38,9 @@ pub(super) struct Join {
     lacking: TableId,
     /// The state that each linked peer was told last.
     told: BTreeMap<Incarnation, JoinState>,
+    /// The names that an operator has forgotten on this node before it joined. They are no longer
+    /// expected. Members that are forgotten after a time do not count: they may be beyond a split.
+    given_up: BTreeSet<String>,
 }
 
 impl Join {
@@ -48,6 +52,7 @@ impl Join {
             name_taken: false,
             lacking: TableId(0),
             told: BTreeMap::new(),
+            given_up: BTreeSet::new(),
         }
     }
 
@@ -88,6 +93,13 @@ impl Join {
     /// Returns true if the node has not joined, and may do so.
     pub(super) fn is_pending(&self) -> bool {
         !self.joined && !self.name_taken
+    }
+
+    /// Stops waiting for the node `name`, as long as it is not linked.
+    pub(super) fn give_up(&mut self, name: &str) {
+        if self.is_pending() {
+            self.given_up.insert(name.into());
+        }
     }
 
     pub(super) fn complete(&mut self) {
@@ -135,7 +147,9 @@ impl Join {
             missing.push(Unready::NameTaken);
         }
         let here = links.len() + 1;
-        match rule.expect.filter(|_| !rule.at_once) {
+        let is_gone = |name: &&String| links.iter().all(|(_, link)| link.peer.name != **name);
+        let gone = self.given_up.iter().filter(is_gone).count();
+        match rule.expect.filter(|_| !rule.at_once).map(|all| all.saturating_sub(gone)) {
             Some(expected) if here < expected => {
                 missing.push(Unready::Expected { here, expected });
                 missing.extend(dials.missing());

@@ -16,6 +16,7 @@
 use super::contents::{Batch, Contents, Found, Place, SECTOR};
 use super::disk::{Disk, File, on};
 use crate::types::Entry;
+use crate::versions::LOG;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
@@ -23,7 +24,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const HEAD: &str = "log";
 const NEW_HEAD: &str = "log.new";
-const MAGIC: &[u8] = b"tombolo log 1\n";
 const HEADER: usize = 24;
 const MIN_SEGMENT: u64 = 64 << 10;
 /// Appends wait while a new segment is filled with zeros, so segments stay small.
@@ -131,8 +131,7 @@ impl Files {
     /// Replaces the head. From then on, the loss of any frame so far is noticed.
     pub(super) fn write_head(&self) -> io::Result<()> {
         on(&*self.disk, HEAD, || {
-            let mut bytes =
-                postcard::to_io(&self.head, MAGIC.to_vec()).map_err(io::Error::other)?;
+            let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
             bytes.extend(xxh3_64(&bytes).to_le_bytes());
             let mut file = self.disk.create(NEW_HEAD)?;
             file.write(0, &bytes)?;
@@ -210,7 +209,7 @@ fn read_head(bytes: &[u8]) -> io::Result<Head> {
         .split_last_chunk()
         .filter(|(body, checksum)| xxh3_64(body).to_le_bytes() == **checksum)
         .ok_or_else(|| damaged("it has a wrong checksum"))?;
-    let head = body.strip_prefix(MAGIC).ok_or_else(|| damaged("it has an unknown format"))?;
+    let head = body.strip_prefix(LOG).ok_or_else(|| damaged("it has an unknown format"))?;
     postcard::from_bytes(head).map_err(damaged)
 }
 

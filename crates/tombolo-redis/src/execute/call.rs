@@ -179,3 +179,45 @@ impl Serving<'_> {
         Ok(executed)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::execute::header::Source;
+    use crate::execute::notes::{Called, Message, Refusal};
+    use crate::protocol::Protocol;
+    use std::time::Duration;
+
+    include!("../../../../frozen/check.rs");
+
+    #[test]
+    fn calls_and_their_answers_are_frozen() {
+        let header = Header {
+            protocol: Protocol::Resp3,
+            rights: b"rights",
+            user: "ada".into(),
+            notes_reads: true,
+            here: Some(1),
+            selected: Some(2),
+            shown: 3,
+            max_reply: 4,
+            time_limit: Some(Duration::from_millis(1_500)),
+            execs: vec![5..6, 7..8],
+            sources: vec![Source { name: b"name", text: b"text", only_reads: true }],
+        };
+        assert_frozen("redis-call", Call::new(&header).bytes());
+        let notes = Notes {
+            hits: 1,
+            misses: 2,
+            refused: vec![Refusal { reason: "key".into(), object: vec![3], is_of_script: true }],
+            called: vec![Called { database: Some(4), words: vec![vec![5]] }],
+            ran: vec![("get".into(), 6)],
+            read: vec![vec![7]],
+            messages: vec![Message { is_shard: true, channel: vec![8], payload: vec![9] }],
+        };
+        let done = Trailer::Done(vec![5], notes);
+        for trailer in [done, Trailer::Elsewhere(1), Trailer::Long, Trailer::Failed("no".into())] {
+            assert_frozen("redis-answer", &trailer.append_to(b"+OK\r\n".to_vec()));
+        }
+    }
+}

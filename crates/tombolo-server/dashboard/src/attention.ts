@@ -7,6 +7,9 @@ export interface Remark {
   href?: string;
 }
 
+/** Time for which a refused connection is shown, in milliseconds. A peer that retries renews it. */
+const REFUSAL_SHOWN = 60_000;
+
 /** Number of conflicts that wait for somebody's decision. */
 export const undecided = ({ tables }: Live) =>
   [...tables.values()].reduce((sum, table) => sum + table.ledger.undecided, 0);
@@ -27,6 +30,10 @@ export function remarks(live: Live): Remark[] {
     say(
       `${Math.round((100 * used) / limit)} % of the memory is in use. At 100 % writes are refused.`,
     );
+  }
+  const present = status.members.filter((member) => member.state !== "left");
+  if (present.some((member) => (member.protocol_max ?? 0) > status.level)) {
+    say("An upgrade is unfinished. Once all nodes run the new release: tombolo upgrade finish.");
   }
   if (status.rehearsing) say("A drill keeps tables apart from nodes that come back.", "#/drills");
   const all = [...tables.values()];
@@ -61,7 +68,8 @@ export function remarks(live: Live): Remark[] {
     say(`No snapshot can be written in ${status.snapshots.dir}: ${status.snapshots.error}`);
   }
   for (const fault of status.faults) say(`The ${fault.what} failed: ${fault.cause}`);
-  for (const refusal of status.refusals.slice(-2).reverse()) {
+  const recent = status.refusals.filter((refusal) => status.now - refusal.at < REFUSAL_SHOWN);
+  for (const refusal of recent.slice(-2).reverse()) {
     const ago = span(status.now - refusal.at);
     say(`A link with ${refusal.peer} was refused ${ago} ago: ${refusal.reason}`);
   }

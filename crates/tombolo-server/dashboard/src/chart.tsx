@@ -1,6 +1,5 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
-import { compact } from "./format";
 import { useWidth } from "./parts";
 
 const HEIGHT = 110;
@@ -15,7 +14,11 @@ const clock = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-dig
 const colour = (name: string) => () =>
   getComputedStyle(document.documentElement).getPropertyValue(name);
 
-function options(width: number, point: (at: number | null) => void): uPlot.Options {
+function options(
+  width: number,
+  show: (value: number) => string,
+  point: (at: number | null) => void,
+): uPlot.Options {
   const axis = { stroke: colour("--soft"), ticks: { show: false }, font: "11px system-ui" };
   return {
     width,
@@ -34,11 +37,11 @@ function options(width: number, point: (at: number | null) => void): uPlot.Optio
       },
       {
         ...axis,
-        size: 42,
+        size: 62,
         space: 30,
         incrs: STEPS,
         grid: { stroke: colour("--line"), width: 1 },
-        values: (_, ticks) => ticks.map(compact),
+        values: (_, ticks) => ticks.map((tick) => (tick === 0 ? "0" : show(tick))),
       },
     ],
     series: [
@@ -66,15 +69,22 @@ export function Chart(props: {
   const [pointed, setPointed] = useState<number | null>(null);
   useEffect(() => {
     if (!ref.current || width === 0) return;
-    plot.current = new uPlot(options(width, setPointed), [[], []], ref.current);
-    return () => plot.current?.destroy();
+    plot.current = new uPlot(options(width, props.show, setPointed), [[], []], ref.current);
+    // A canvas keeps its colours until it is drawn again.
+    const scheme = matchMedia("(prefers-color-scheme: dark)");
+    const redraw = () => plot.current?.redraw(false);
+    scheme.addEventListener("change", redraw);
+    return () => {
+      scheme.removeEventListener("change", redraw);
+      plot.current?.destroy();
+    };
   }, [width === 0]);
   useEffect(() => {
     if (width > 0) plot.current?.setSize({ width, height: HEIGHT });
     plot.current?.setData([props.times, props.values]);
   }, [width, props.times, props.values]);
   const value = props.values[pointed ?? props.values.length - 1];
-  const text = value === null || value === undefined ? "not known" : props.show(value);
+  const text = value === null || value === undefined ? "–" : props.show(value);
   return (
     <figure>
       <figcaption>

@@ -1,97 +1,106 @@
-import { useMemo } from "preact/hooks";
 import { post } from "./api";
 import { remarks } from "./attention";
-import { Chart } from "./chart";
 import type { Live } from "./feed";
-import { compact, count, size, some, span, trip } from "./format";
-import type { Member, Strict } from "./model";
+import { count, plural, size, some, span, trip } from "./format";
+import type { Member, Status, Strict } from "./model";
 import { Action, Grid, Tag } from "./parts";
 import { Picture } from "./picture";
+import { Charts, SlowCommands } from "./traffic";
 
-/** The page about the nodes: picture, remarks, charts and the list of members. */
+/** Time without a link after which a node can be forgotten here, in milliseconds. */
+const GONE_FOR_LONG = 300_000;
+
+/** Age up to which the data from a linked node counts as current. Idle links are probed seldom. */
+const CURRENT = 3_000;
+
+/** The page about the nodes: picture, remarks, the list of members, and this node's clients. */
 export function Cluster({ live }: { live: Live }) {
   const found = remarks(live);
   return (
-    <div class="columns">
-      <div>
+    <>
+      <div class="columns">
         <section aria-label="Nodes and links">
           <Picture status={live.status} />
         </section>
-        <section class="nodes">
-          <h2>Nodes</h2>
-          <Members live={live} />
+        <div>
+          {found.length > 0 && (
+            <section class="remarks">
+              <h2>Needs attention</h2>
+              <ul>
+                {found.map(({ text, href }) => (
+                  <li>{href ? <a href={href}>{text}</a> : text}</li>
+                ))}
+              </ul>
+            </section>
+          )}
+          <Facts live={live} />
+        </div>
+      </div>
+      <section>
+        <h2>Nodes</h2>
+        <Members live={live} />
+      </section>
+      {live.status.strict?.founded && (
+        <section>
+          <h2>Strict tables</h2>
+          <StrictMembers {...live.status.strict} />
         </section>
-        {live.status.strict?.founded && (
-          <section class="nodes">
-            <h2>Strict tables</h2>
-            <StrictMembers {...live.status.strict} />
-          </section>
-        )}
-      </div>
-      <div>
-        {found.length > 0 && (
-          <section class="remarks">
-            <h2>Needs attention</h2>
-            <ul>
-              {found.map(({ text, href }) => (
-                <li>{href ? <a href={href}>{text}</a> : text}</li>
-              ))}
-            </ul>
-          </section>
-        )}
-        <Charts live={live} />
-      </div>
-    </div>
+      )}
+      <Charts live={live} />
+      {live.user.rights.includes("slowlog") && <SlowCommands status={live.status} />}
+    </>
   );
 }
 
-function Charts({ live: { samples, status } }: { live: Live }) {
-  const series = useMemo(() => {
-    const later = samples.slice(1);
-    return {
-      times: later.map((sample) => sample.at / 1000),
-      // A table that was dropped takes its writes away.
-      rates: later.map((sample, at) => {
-        const before = samples[at]!;
-        const seconds = (sample.at - before.at) / 1000;
-        return seconds > 0 ? Math.max(0, sample.changes - before.changes) / seconds : 0;
-      }),
-      lags: later.map((sample) => sample.lag_ops),
-      ages: later.map((sample) => sample.age_ms),
-    };
-  }, [samples]);
-  const { times } = series;
+function Facts({ live: { status, tables, samples } }: { live: Live }) {
+  const keys = [...tables.values()].reduce((sum, table) => sum + table.keys, 0);
+  const clients = samples.at(-1)?.clients;
   return (
-    <section class="charts" aria-label="The last ten minutes">
-      <Chart title="Writes a second" times={times} values={series.rates} show={compact} />
-      <Chart
-        title="Writes that the slowest peer lacks"
-        times={times}
-        values={series.lags}
-        show={count}
-      />
-      <Chart
-        title="Age of the data from linked nodes"
-        times={times}
-        values={series.ages}
-        show={span}
-      />
-      <Memory {...status.memory} />
+    <section>
+      <h2>This node</h2>
+      <dl>
+        <dt>Data</dt>
+        <dd>
+          {plural(keys, "key")} in {plural(tables.size, "table")}
+        </dd>
+        <dt>Clients</dt>
+        <dd>{clients ? `${count(clients.connected)} connected` : "no Redis port"}</dd>
+        <dt>Snapshots</dt>
+        <dd>{snapshotState(status)}</dd>
+        <dt>Running for</dt>
+        <dd>{span(status.now - status.started)}</dd>
+      </dl>
     </section>
   );
 }
 
-function Memory({ used, limit }: { used: number; limit: number | null }) {
-  if (limit === null) return <p class="memory">Memory: {size(used)}</p>;
+function snapshotState({ snapshots, now }: Status) {
+  if (!snapshots) return "off";
+  if (snapshots.error) return <Tag tone="bad">failed</Tag>;
+  if (snapshots.saved_until === null) return "none yet";
+  return `complete as of ${span(now - snapshots.saved_until)} ago`;
+}
+
+function memory(used: number | null, limit: number | null) {
+  if (used === null) return "–";
+  if (limit === null) return size(used);
   return (
-    <label class="memory progress">
-      Memory: {size(used)} of {size(limit)}
+    <label class="progress">
+      {size(used)} of {size(limit)}
       <progress max={limit} value={used} />
     </label>
   );
 }
 
-function state(member: Member, isLinked: boolean) {
+/** The age of this node's copy of a member's writes. */
+function age(member: Member, status: Status) {
+  const known = status.freshness.members.find((one) => one.node === member.name);
+  if (!known) return "–";
+  if (known.age_ms === null) return "not known";
+  return known.reachable && known.age_ms < CURRENT ? "current" : `up to ${span(known.age_ms)} old`;
+}
+
+function state(member: Member, isLinked: boolean, now: number) {
   if (member.is_self) return <Tag tone="good">this{"\u00a0"}node</Tag>;
   if (member.state === "up") {
     // Other nodes may still hear it, or its silence has not lasted long enough.
@@ -106,17 +115,21 @@ function state(member: Member, isLinked: boolean) {
     answered: "answers, but no link",
   };
   const { name } = member;
+  // A node that is silent for a moment, or that answers, is probably alive.
+  const isGone = member.evidence !== "answered" && now - member.since > GONE_FOR_LONG;
   return (
     <>
       <Tag tone="bad">{words[member.evidence]}</Tag>{" "}
-      <Action
-        needs="operate"
-        run={() => post("members/forget", { name })}
-        label={`Forget ${name}`}
-        confirm={`Forget ${name} on all nodes? Do so only if it does not come back.`}
-      >
-        Forget
-      </Action>
+      {isGone && (
+        <Action
+          needs="operate"
+          run={() => post("members/forget", { name })}
+          label={`Forget ${name}`}
+          confirm={`Forget ${name} on all nodes? Do so only if it does not come back.`}
+        >
+          Forget
+        </Action>
+      )}
     </>
   );
 }
@@ -142,11 +155,16 @@ function Members({ live: { status } }: { live: Live }) {
           {member.name}
           {member.name === status.leader && <small> leader</small>}
         </>,
-        state(member, link !== undefined),
+        state(member, link !== undefined, status.now),
+        member.release ?? "–",
+        member.is_self
+          ? memory(status.memory.used, status.memory.limit)
+          : memory(link?.memory_used ?? null, link?.memory_limit ?? null),
         span(status.now - member.since),
         member.address,
         link ? count(link.lag_ops) : "–",
         link ? trip(link.round_trip_micros) : "–",
+        age(member, status),
         member.state === "up" ? heard(member, up) : "–",
       ],
     };
@@ -154,10 +172,13 @@ function Members({ live: { status } }: { live: Live }) {
   const heads = [
     { name: "Node" },
     { name: "State" },
+    { name: "Release" },
+    { name: "Memory", number: true },
     { name: "Since", number: true },
     { name: "Address" },
     { name: "Behind", number: true },
     { name: "Round trip", number: true },
+    { name: "Its data here" },
     { name: "Hears" },
   ];
   return <Grid label="Nodes" heads={heads} rows={rows} />;

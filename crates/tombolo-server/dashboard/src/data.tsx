@@ -1,9 +1,16 @@
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 import { get } from "./api";
 import type { Live } from "./feed";
-import { count, hex, plural, size, span } from "./format";
+import { count, hex, plural, size } from "./format";
 import type { Page, StoredRecord } from "./model";
 import { Grid } from "./parts";
+import { Detail, expiry, type } from "./record";
+
+/** Number of keys that one request asks for, and that one page shows. */
+const ASKED = 1_000;
+const SHOWN = 50;
+
+const { compare } = new Intl.Collator("en", { numeric: true });
 
 /** A Redis pattern for what somebody typed: text without special characters is found anywhere. */
 const pattern = (text: string) => (/[*?[\\]/.test(text) ? text : `*${text}*`);
@@ -11,7 +18,11 @@ const pattern = (text: string) => (/[*?[\\]/.test(text) ? text : `*${text}*`);
 /** The page that searches the records of a table. */
 export function Data({ live, query }: { live: Live; query: URLSearchParams }) {
   const tables = [...live.tables.keys()].sort();
-  const table = query.get("table") ?? tables[0] ?? "";
+  // Chosen once, so that the page does not jump when another table grows.
+  const [largest] = useState(
+    () => [...live.tables.values()].sort((one, other) => other.keys - one.keys)[0]?.name,
+  );
+  const table = query.get("table") ?? largest ?? "";
   const match = query.get("match") ?? "";
   const search = (event: SubmitEvent) => {
     event.preventDefault();
@@ -35,14 +46,15 @@ export function Data({ live, query }: { live: Live; query: URLSearchParams }) {
         </label>
         <button type="submit">Search</button>
       </form>
-      {table && (
-        <Found key={`${table} ${match}`} table={table} match={match} now={live.status.now} />
-      )}
+      {table && <Found key={`${table} ${match}`} table={table} match={match} live={live} />}
     </section>
   );
 }
 
-function Found({ table, match, now }: { table: string; match: string; now: number }) {
+function Found({ table, match, live }: { table: string; match: string; live: Live }) {
+  const { now } = live.status;
+  const kind = live.tables.get(table)?.kind;
+  const [first, setFirst] = useState(0);
   const [records, setRecords] = useState<StoredRecord[]>([]);
   const [searched, setSearched] = useState(0);
   const [next, setNext] = useState<string | null>(null);
@@ -52,8 +64,17 @@ function Found({ table, match, now }: { table: string; match: string; now: numbe
   const load = async (cursor: string | null) => {
     setBusy(true);
     try {
-      const page = await get<Page>("records", { table, match: pattern(match), cursor });
-      setRecords((before) => [...before, ...page.records]);
+      const page = await get<Page>("records", {
+        table,
+        match: pattern(match),
+        limit: `${ASKED}`,
+        cursor,
+      });
+      setRecords((before) => {
+        // A scan may pass a key twice.
+        const all = [...new Map([...before, ...page.records].map((one) => [one.id, one])).values()];
+        return kind === "ordered_set" ? all : all.sort((one, other) => compare(one.key, other.key));
+      });
       setSearched((before) => before + page.searched);
       setNext(page.next);
       setError("");
@@ -70,6 +91,16 @@ function Found({ table, match, now }: { table: string; match: string; now: numbe
       setError((problem as Error).message);
     }
   };
+  const changed = async (record: StoredRecord, isDeleted: boolean) => {
+    if (isDeleted) {
+      setRecords((all) => all.filter((one) => one.key_base64 !== record.key_base64));
+      setFirst((at) => (at === records.length - 1 ? Math.max(0, at - SHOWN) : at));
+      return setOpen(null);
+    }
+    const written = await get<StoredRecord>("record", { table, id: record.id });
+    setRecords((all) => all.map((one) => (one.id === record.id ? written : one)));
+    setOpen(written);
+  };
   const heads = [
     { name: "Key" },
     { name: "Type" },
@@ -77,7 +108,7 @@ function Found({ table, match, now }: { table: string; match: string; now: numbe
     { name: "Expires" },
     { name: "Size", number: true },
   ];
-  const rows = records.map((record) => ({
+  const rows = records.slice(first, first + SHOWN).map((record) => ({
     key: record.id,
     cells: [
       <button type="button" class="plain" onClick={() => show(record)}>
@@ -86,63 +117,60 @@ function Found({ table, match, now }: { table: string; match: string; now: numbe
       type(record),
       <code>{(hex(record.value, record.value_base64) ?? record.value).slice(0, 120)}</code>,
       expiry(record, now),
-      size(record.bytes),
+      record.members === null ? size(record.bytes) : plural(record.members, "member"),
     ],
   }));
   return (
     <>
-      <Grid label="Records" heads={heads} rows={rows} />
+      <Grid label="Keys" heads={heads} rows={rows} />
       {error && (
         <p role="alert" class="error">
           {error}
         </p>
       )}
-      <p class="empty" aria-live="polite">
-        {busy
-          ? "Searching…"
-          : `${plural(records.length, "record")} found, ${count(searched)} searched.`}
-      </p>
-      {next && !busy && (
-        <button type="button" onClick={() => load(next)}>
-          Search on
-        </button>
+      <div class="bar">
+        {records.length > SHOWN && (
+          <>
+            <button
+              type="button"
+              disabled={first === 0}
+              onClick={() => setFirst(Math.max(0, first - SHOWN))}
+            >
+              Previous
+            </button>
+            <button
+              type="button"
+              disabled={first + SHOWN >= records.length}
+              onClick={() => setFirst(first + SHOWN)}
+            >
+              Next
+            </button>
+            <span>
+              {count(first + 1)} to {count(first + rows.length)}
+            </span>
+          </>
+        )}
+        <span class="empty" aria-live="polite">
+          {busy
+            ? "Searching…"
+            : `${plural(records.length, "key")} found${next ? ` among the first ${count(searched)} searched` : ""}.`}
+        </span>
+        {next && !busy && (
+          <button type="button" onClick={() => load(next)}>
+            Search on
+          </button>
+        )}
+      </div>
+      {open && (
+        <Detail
+          table={table}
+          isBag={kind === "bag"}
+          record={open}
+          now={now}
+          changed={(isDeleted) => changed(open, isDeleted)}
+          close={() => setOpen(null)}
+        />
       )}
-      {open && <Detail record={open} now={now} close={() => setOpen(null)} />}
     </>
   );
-}
-
-const type = (record: StoredRecord) => record.type ?? "string";
-
-const expiry = (record: StoredRecord, now: number) =>
-  record.expires === null ? "never" : `in ${span(record.expires - now)}`;
-
-/** A whole record in a dialog. */
-function Detail(props: { record: StoredRecord; now: number; close: () => void }) {
-  const { record, now, close } = props;
-  const dialog = useRef<HTMLDialogElement>(null);
-  useEffect(() => dialog.current?.showModal(), []);
-  return (
-    <dialog ref={dialog} onClose={close} aria-label="Record">
-      <h2>{record.key}</h2>
-      <p>
-        {type(record)}, {size(record.bytes)}, expires: {expiry(record, now)}
-      </p>
-      <pre>{hex(record.value, record.value_base64) ?? indented(record.value)}</pre>
-      <form method="dialog">
-        <button>Close</button>
-      </form>
-    </dialog>
-  );
-}
-
-/** JSON with line breaks, and any other text as it is. */
-function indented(text: string): string {
-  // JavaScript would round a long number.
-  if (!/^\s*[[{]/.test(text) || /\d{16}/.test(text)) return text;
-  try {
-    return JSON.stringify(JSON.parse(text), null, 2);
-  } catch {
-    return text;
-  }
 }

@@ -20,9 +20,13 @@ export function span(millis: number): string {
   return `${count(Math.floor(seconds / 86400))} days`;
 }
 
-/** The time of a message there and back. */
+/** A short time, such as that of a command or of a message there and back. */
 export const trip = (micros: number) =>
-  micros < 1_000_000 ? `${(micros / 1000).toFixed(1)} ms` : `${(micros / 1e6).toFixed(1)} s`;
+  micros < 1_000
+    ? `${Math.round(micros)} µs`
+    : micros < 1_000_000
+      ? `${(micros / 1000).toFixed(1)} ms`
+      : `${(micros / 1e6).toFixed(1)} s`;
 
 export function size(bytes: number): string {
   if (bytes < 1024) return plural(bytes, "byte");

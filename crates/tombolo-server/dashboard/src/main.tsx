@@ -63,6 +63,7 @@ function App() {
       <header>
         <Verdict live={live} />
         <nav aria-label="Pages">
+          <span class="product">Tombolo</span>
           {pages.map(([path, name]) => (
             <a href={`#/${path}`} aria-current={path === page ? "page" : undefined}>
               {name}

@@ -9,6 +9,8 @@ export interface Member {
   evidence: "none" | "silence" | "closed" | "refused" | "answered";
   linked_to: string[];
   is_self: boolean;
+  release: string | null;
+  protocol_max: number | null;
 }
 
 export interface Link {
@@ -18,6 +20,8 @@ export interface Link {
   lag_bytes: number;
   last_heard: number;
   round_trip_micros: number;
+  memory_used: number | null;
+  memory_limit: number | null;
 }
 
 /** The Raft group of the strict tables. */
@@ -33,6 +37,7 @@ export interface Status {
   name: string;
   cluster: string;
   version: string;
+  level: number;
   address: string;
   started: number;
   now: number;
@@ -50,7 +55,8 @@ export interface Status {
   clocks: { node: string; ahead_ms: number; wrong: boolean }[];
   paths: { peer: string; problem: string }[];
   faults: { what: string; table: string | null; cause: string; count: number }[];
-  snapshots: { dir: string; error: string | null } | null;
+  freshness: { members: { node: string; reachable: boolean; age_ms: number | null }[] };
+  snapshots: { dir: string; error: string | null; saved_until: number | null } | null;
   memory: { used: number; limit: number | null };
 }
 
@@ -77,7 +83,7 @@ export interface Table {
   policy: string;
   ttl_ms: number | null;
   fragments: number;
-  records: number;
+  keys: number;
   bytes: number;
   complete: boolean;
   catching_up: boolean;
@@ -100,11 +106,27 @@ export interface Sample {
   at: number;
   changes: number;
   lag_ops: number;
-  age_ms: number | null;
+  memory: number;
+  clients: {
+    connected: number;
+    commands: number;
+    reads: number;
+    errors: number;
+    p99_micros: number | null;
+  } | null;
+}
+
+export interface SlowCommand {
+  id: number;
+  at: number;
+  micros: number;
+  words: string[];
+  address: string;
+  client: string;
 }
 
 /** Kind of requests that a user may make. */
-export type Right = "read" | "write" | "operate" | "drill";
+export type Right = "read" | "set" | "delete" | "slowlog" | "write" | "operate" | "drill";
 
 export interface User {
   name: string;
@@ -161,6 +183,8 @@ export interface Conflicts {
 export interface StoredRecord {
   id: string;
   key: string;
+  key_base64: string;
+  members: number | null;
   value: string;
   value_base64: string;
   bytes: number;
@@ -173,4 +197,18 @@ export interface Page {
   records: StoredRecord[];
   next: string | null;
   searched: number;
+}
+
+/** The beginning of a name or a value, with its whole size. */
+export interface Cell {
+  text: string;
+  base64: string;
+  bytes: number;
+}
+
+export interface MembersPage {
+  columns: string[];
+  rows: Cell[][];
+  members: number;
+  next: string | null;
 }

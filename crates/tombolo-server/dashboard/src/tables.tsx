@@ -10,7 +10,7 @@ const SHOWN = 50;
 
 const ORDERS = {
   Table: (one: Table, other: Table) => one.name.localeCompare(other.name, "en", { numeric: true }),
-  Records: (one: Table, other: Table) => other.records - one.records,
+  Keys: (one: Table, other: Table) => other.keys - one.keys,
 };
 
 /** The page about the tables, with a filter for clusters that have very many. */
@@ -32,7 +32,7 @@ export function Tables({ live }: { live: Live }) {
   });
   const heads = [
     sort("Table"),
-    { ...sort("Records"), number: true },
+    { ...sort("Keys"), number: true },
     { name: "Size", number: true },
     { ...sort("Writes/s"), number: true },
     { name: "Equal on all nodes" },
@@ -43,7 +43,7 @@ export function Tables({ live }: { live: Live }) {
     key: table.name,
     cells: [
       <a href={`#/data?${new URLSearchParams({ table: table.name })}`}>{table.name}</a>,
-      count(table.records),
+      count(table.keys),
       size(table.bytes),
       rate(table) > 0 ? compact(rate(table)) : "–",
       <State table={table} />,

@@ -1,6 +1,7 @@
 //! Figures of the last minutes, for the charts of the dashboard.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -8,8 +9,10 @@ use tokio_util::sync::CancellationToken;
 use tombolo::status::TableStatus;
 use tombolo::{Node, Status};
 
-use super::view::Sample;
+use super::view::{ClientsSample, Sample};
 use crate::lock::lock;
+use crate::resp::Activity;
+use crate::resp::statistics::Histogram;
 use crate::time::millis;
 
 /// Interval between samples of the history. `SAMPLES` of them cover ten minutes.
@@ -36,14 +39,20 @@ impl History {
     }
 
     /// Takes samples until `shutdown`.
-    pub(super) async fn record(self, node: Node, shutdown: CancellationToken) {
+    pub(super) async fn record(
+        self,
+        node: Node,
+        activity: Arc<Activity>,
+        shutdown: CancellationToken,
+    ) {
+        let mut sampler = Sampler::default();
         loop {
             let began = Instant::now();
             let asked = node.clone();
             // Compute the status on a blocking thread, because this thread serves all clients.
             let status = tokio::task::spawn_blocking(move || asked.status());
             if let Ok(status) = status.await {
-                self.add(sample(&status));
+                self.add(sampler.take(&status, &activity));
             }
             let pause = SAMPLE_PAUSE.max(began.elapsed() * SAMPLE_SHARE);
             if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
@@ -53,12 +62,38 @@ impl History {
     }
 }
 
-pub(super) fn sample(status: &Status) -> Sample {
-    Sample {
-        at: millis(status.now),
-        changes: status.tables.iter().map(changes).sum(),
-        lag_ops: status.links.iter().map(|link| link.lag_ops).max().unwrap_or_default(),
-        age_ms: status.freshness.reachable().map(|age| age.as_millis() as u64),
+/// A source of consecutive samples.
+#[derive(Default)]
+pub(super) struct Sampler {
+    /// Durations of all commands at the last sample.
+    durations: Option<Histogram>,
+}
+
+impl Sampler {
+    pub(super) fn take(&mut self, status: &Status, activity: &Activity) -> Sample {
+        Sample {
+            at: millis(status.now),
+            changes: status.tables.iter().map(changes).sum(),
+            lag_ops: status.links.iter().map(|link| link.lag_ops).max().unwrap_or_default(),
+            memory: status.memory.used,
+            clients: self.clients(activity),
+        }
+    }
+
+    fn clients(&mut self, activity: &Activity) -> Option<ClientsSample> {
+        let server = activity.server()?;
+        let (durations, _) = server.statistics.durations();
+        let recent = self.durations.as_ref().map(|earlier| durations.since(earlier));
+        self.durations = Some(durations);
+        let counters = &server.counters;
+        Some(ClientsSample {
+            connected: server.registry.len() as u64,
+            commands: counters.commands.load(Relaxed),
+            reads: counters.hits.load(Relaxed) + counters.misses.load(Relaxed),
+            errors: server.statistics.errors().values().sum(),
+            // The percentile of no calls is 0.
+            p99_micros: recent.map(|recent| recent.percentile(0.99)).filter(|it| *it > 0.0),
+        })
     }
 }
 

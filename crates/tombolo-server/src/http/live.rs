@@ -10,12 +10,13 @@ use tokio::sync::mpsc;
 use tombolo::Node;
 use tombolo::status::TableStatus;
 
-use super::history::{changes, sample};
+use super::history::{Sampler, changes};
 use super::response::{self, Answer};
 use super::rights::Caller;
 use super::state::ApiState;
 use super::stream::stream;
 use super::view::{LiveTable, LiveView, UserView};
+use crate::databases::has_keys;
 
 /// Shortest pause between two events.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -74,6 +75,7 @@ async fn follow(caller: &Caller, client: &mpsc::Sender<Vec<u8>>) {
 struct Told {
     user: UserView,
     tables: HashMap<String, u64>,
+    sampler: Sampler,
     is_following: bool,
 }
 
@@ -89,7 +91,7 @@ impl Told {
             // Tell browsers to reconnect after 200 ms instead of their default of several seconds.
             retry = "retry: 200\n";
         }
-        samples.push(sample(&status));
+        samples.push(self.sampler.take(&status, &state.settings.activity));
         let mut before = std::mem::take(&mut self.tables);
         let mut tables = Vec::new();
         for table in std::mem::take(&mut status.tables) {
@@ -98,7 +100,8 @@ impl Told {
             let hash = hash_of(&table);
             // Send only the tables that changed, because a node may have thousands.
             if before.remove(&name) != Some(hash) {
-                tables.push(table);
+                // Counting walks through a small table, so it is left out of the hash.
+                tables.push(LiveTable { keys: keys(&state.node, &table.status), ..table });
             }
             self.tables.insert(name, hash);
         }
@@ -124,7 +127,13 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
         one.known && one.lacks == 0 && one.ahead == 0 && !one.differs
     };
     let behind = standings.into_iter().flatten().filter(|one| !is_equal(one)).collect();
-    LiveTable { status, changes, behind }
+    LiveTable { status, keys: 0, changes, behind }
+}
+
+/// Counts the keys of a table. Its records include each member of a collection.
+fn keys(node: &Node, status: &TableStatus) -> usize {
+    let table = node.raw_table(&status.name).filter(has_keys);
+    table.map_or(status.records, |table| table.look(|at| at.keys()))
 }
 
 fn hash_of(table: &LiveTable) -> u64 {

@@ -1,9 +1,11 @@
-//! HTTP handlers for members that will not return.
+//! HTTP handlers for members that will not return, and for the end of an upgrade.
 
+use axum::extract::Extension;
 use axum::http::StatusCode;
 
 use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
+use super::rights::Caller;
 use super::view::{NameQuery, RecoverQuery, RecoveredView};
 use crate::operate::OperationError;
 
@@ -19,4 +21,10 @@ pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
     let outcome = caller.node().admin().recover().await;
     let recovered = outcome.map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
     Ok(response::ok(&RecoveredView { recovered }))
+}
+
+pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> Answer {
+    let outcome = caller.node().admin().finish_upgrade();
+    let level = outcome.map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    Ok(response::field("level", level))
 }

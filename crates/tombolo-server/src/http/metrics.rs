@@ -2,6 +2,7 @@
 //! crates want to own the counters, which here belong to the library.
 
 use std::fmt::{Display, Write};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use tombolo::Status;
@@ -10,24 +11,29 @@ use tombolo::status::{
     StrictStatus, TableStatus, Verdict,
 };
 
+use crate::resp::Activity;
+use crate::resp::shared::Shared;
+use crate::resp::statistics::Statistics;
 use crate::time::millis;
 
 /// Largest integer up to which a double, the value type of Prometheus, represents every integer.
 const EXACT: u64 = (1 << 53) - 1;
 
-/// Durations that are counted in histograms.
-#[derive(Clone, Copy)]
-pub(super) struct Times<'a> {
-    pub(super) acknowledged: &'a Latencies,
-    pub(super) applied: &'a Latencies,
-}
+/// Error codes that have a sample before their first reply. Prometheus computes no increase for the
+/// first sample of a series, so an alert would miss the first errors.
+const WATCHED_ERRORS: [&str; 4] = ["NOACK", "OOM", "TRYAGAIN", "UNCERTAIN"];
 
-/// All metrics of `status`.
-pub(super) fn render(status: &Status, times: Times<'_>) -> String {
+/// Number of buckets of command durations with a finite limit: from 2 µs to 8.6 s.
+const COMMAND_BUCKETS: usize = 23;
+
+/// All metrics of a node and its Redis server. `applied` has the times for applying peers' writes.
+pub(super) fn render(status: &Status, activity: &Activity, applied: &Latencies) -> String {
     let mut text = Text(String::with_capacity(4096));
     node(&mut text, status);
+    snapshots(&mut text, status);
     certificates(&mut text, &status.certificates);
     members(&mut text, status);
+    releases(&mut text, status);
     links(&mut text, &status.links);
     tables(&mut text, &status.tables);
     conflicts(&mut text, &status.tables);
@@ -38,9 +44,13 @@ pub(super) fn render(status: &Status, times: Times<'_>) -> String {
     }
     // The two histograms are not in the status: the servers count them as they work.
     let help = "Time for which the replies to writes waited for acknowledgements.";
-    text.histogram("tombolo_write_acknowledged_seconds", help, times.acknowledged);
+    text.histogram("tombolo_write_acknowledged_seconds", help, activity.acknowledged.cumulated());
     let help = "Time from the arrival of writes from another node until readers see them.";
-    text.histogram("tombolo_write_applied_seconds", help, times.applied);
+    text.histogram("tombolo_write_applied_seconds", help, applied.cumulated());
+    if let Some(server) = activity.server() {
+        clients(&mut text, &server);
+        commands(&mut text, &server.statistics);
+    }
     text.0
 }
 
@@ -79,10 +89,8 @@ fn node(text: &mut Text, status: &Status) {
     );
     let found = status.discovery.addresses.len();
     text.single("tombolo_discovery_addresses", "Addresses that discovery found.", found);
-    if let Some(snapshots) = &status.snapshots {
-        let fails = u8::from(snapshots.error.is_some());
-        text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
-    }
+    let help = "Nodes that the settings name: `expect`, or else the addresses of `join`.";
+    text.single("tombolo_expected_nodes", help, status.discovery.expected);
     let MemoryStatus { used, limit, evicted, clients, evicted_clients, .. } = status.memory;
     let help = "Allocated bytes of the process, records included, without what clients hold.";
     text.single("tombolo_memory_used_bytes", help, used);
@@ -96,6 +104,73 @@ fn node(text: &mut Text, status: &Status) {
     text.single("tombolo_evictions_total", help, evicted);
     let cuts = status.cuts.len();
     text.single("tombolo_drill_cuts", "Peers that drills cut this node off from.", cuts);
+}
+
+fn snapshots(text: &mut Text, status: &Status) {
+    let Some(snapshots) = &status.snapshots else { return };
+    let fails = u8::from(snapshots.error.is_some());
+    text.single("tombolo_snapshot_fails", "1 if the last snapshot failed, else 0.", fails);
+    let saved_until = snapshots.saved_until.unwrap_or(status.started);
+    let age = status.now.duration_since(saved_until).unwrap_or_default();
+    let help = "Seconds since the snapshots last had all changes.";
+    text.single("tombolo_snapshot_age_seconds", help, age.as_secs_f64());
+    let every = snapshots.every.as_secs_f64();
+    text.single("tombolo_snapshot_interval_seconds", "The setting `snapshot-every`.", every);
+}
+
+fn clients(text: &mut Text, server: &Shared) {
+    text.single("tombolo_clients", "Open connections of Redis clients.", server.registry.len());
+    let help = "Connections from which on new clients are refused.";
+    text.single("tombolo_clients_limit", help, server.settings.max_connections);
+    let help = "Clients that wait for data, for other nodes or for the end of a pause.";
+    text.single("tombolo_clients_blocked", help, server.blocked.count());
+    let counted = &server.counters;
+    for (name, help, counter) in [
+        ("tombolo_connections_total", "Connections that clients opened.", &counted.connections),
+        (
+            "tombolo_connections_rejected_total",
+            "Connections that were refused.",
+            &counted.rejected_connections,
+        ),
+        ("tombolo_client_received_bytes_total", "Bytes from clients.", &counted.received_bytes),
+        ("tombolo_client_sent_bytes_total", "Bytes to clients.", &counted.sent_bytes),
+        ("tombolo_keyspace_hits_total", "Keys that reads have found.", &counted.hits),
+        ("tombolo_keyspace_misses_total", "Keys that reads have not found.", &counted.misses),
+    ] {
+        text.single(name, help, counter.load(Relaxed));
+    }
+}
+
+fn commands(text: &mut Text, statistics: &Statistics) {
+    let name = "tombolo_commands_total";
+    text.family(name, "Commands that have run, also within scripts.");
+    for (command, figures) in statistics.used() {
+        text.sample(name, &[("command", &command)], figures.calls.load(Relaxed));
+    }
+    let name = "tombolo_command_seconds_total";
+    text.family(name, "Time for which commands have run.");
+    for (command, figures) in statistics.used() {
+        text.sample(name, &[("command", &command)], figures.nanos.load(Relaxed) as f64 / 1e9);
+    }
+    // One histogram for all commands: one for each would make thousands of series.
+    let (durations, nanos) = statistics.durations();
+    let finite = durations.cumulated().map(|(limit, calls)| (limit as f64 / 1e9, calls));
+    let mut buckets: Vec<(f64, u64)> = finite.collect();
+    let calls = buckets.last().map_or(0, |(_, calls)| *calls);
+    buckets.truncate(COMMAND_BUCKETS);
+    buckets.push((f64::INFINITY, calls));
+    let help = "Run time of commands, without waits for data or for other nodes.";
+    text.histogram("tombolo_command_duration_seconds", help, (buckets, nanos as f64 / 1e9));
+
+    let name = "tombolo_error_replies_total";
+    text.family(name, "Error replies, by their first word.");
+    let mut errors = statistics.errors();
+    for code in WATCHED_ERRORS {
+        errors.entry(code.to_owned()).or_default();
+    }
+    for (code, count) in &errors {
+        text.sample(name, &[("code", code)], count);
+    }
 }
 
 fn certificates(text: &mut Text, certificates: &[CertificateStatus]) {
@@ -132,6 +207,23 @@ fn members(text: &mut Text, status: &Status) {
     for member in members {
         let labels: Labels<'_> = &[("member", &member.name), ("started", &millis(member.started))];
         text.sample("tombolo_member_state_timestamp_seconds", labels, seconds(member.since));
+    }
+}
+
+fn releases(text: &mut Text, status: &Status) {
+    text.single(
+        "tombolo_protocol_level",
+        "Protocol version that the cluster writes.",
+        status.level,
+    );
+    let help = "Newest protocol version that this node's release speaks.";
+    text.single("tombolo_protocol_max", help, tombolo::Node::PROTOCOLS.end());
+    let name = "tombolo_member_release_info";
+    text.family(name, "Always 1; the labels name the release of a member that is up.");
+    for member in status.members.iter().filter(|member| member.state == MemberState::Up) {
+        if let Some(release) = &member.release {
+            text.sample(name, &[("member", &member.name), ("release", release)], 1);
+        }
     }
 }
 
@@ -304,9 +396,9 @@ impl Text {
         self.sample(name, &[], value);
     }
 
-    fn histogram(&mut self, name: &str, help: &str, latencies: &Latencies) {
+    /// Writes a histogram from cumulative counts by their upper bounds, and the sum of the samples.
+    fn histogram(&mut self, name: &str, help: &str, (buckets, sum): (Vec<(f64, u64)>, f64)) {
         self.header(name, "histogram", help);
-        let (buckets, sum) = latencies.cumulated();
         let mut count = 0;
         for (limit, up_to) in buckets {
             // Prometheus spells infinity as `+Inf`.

@@ -7,6 +7,7 @@
 mod accept;
 mod access;
 mod backup;
+mod collection;
 mod conflicts;
 mod convergence;
 mod drills;
@@ -25,6 +26,7 @@ mod response;
 mod rights;
 mod scrapes;
 mod settings;
+mod slow_log;
 mod state;
 mod stream;
 mod tables;
@@ -50,7 +52,6 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
 
-use metrics::Times;
 use response::ApiError;
 pub use settings::{Access, Settings};
 use state::ApiState;
@@ -72,7 +73,8 @@ pub async fn run(
     let state = ApiState::new(node, settings);
     // The dashboard shows a history as soon as it opens, so samples are recorded even without a
     // viewer.
-    tokio::spawn(state.history.clone().record(state.node.clone(), shutdown.clone()));
+    let activity = Arc::clone(&state.settings.activity);
+    tokio::spawn(state.history.clone().record(state.node.clone(), activity, shutdown.clone()));
     accept::serve(listener, state.node.clone(), router(state), tls, most, shutdown).await
 }
 
@@ -87,7 +89,9 @@ fn router(state: Arc<ApiState>) -> Router {
         .route("/metrics", get(metrics))
         .route("/api/v1/status", get(status))
         .route("/api/v1/status/live", get(live::live))
+        .route("/api/v1/slowlog", get(slow_log::list))
         .route("/api/v1/record", get(records::one))
+        .route("/api/v1/record/members", get(collection::page))
         .route("/api/v1/records", get(records::search))
         .route("/api/v1/records/set", post(writes::set))
         .route("/api/v1/records/delete", post(writes::delete))
@@ -99,6 +103,7 @@ fn router(state: Arc<ApiState>) -> Router {
         .route("/api/v1/tables/approve", post(tables::approve))
         .route("/api/v1/tables/choose", post(tables::choose))
         .route("/api/v1/members/forget", post(members::forget))
+        .route("/api/v1/upgrade/finish", post(members::finish_upgrade))
         .route("/api/v1/strict/recover", post(members::recover))
         .route("/api/v1/conflicts", get(conflicts::list))
         .route("/api/v1/conflicts/resolve", post(conflicts::resolve))
@@ -149,11 +154,9 @@ async fn ready(State(state): State<Arc<ApiState>>, uri: Uri) -> Result<Response,
 }
 
 async fn metrics(State(state): State<Arc<ApiState>>) -> Response {
-    let times = Times {
-        acknowledged: &state.settings.ack_latencies,
-        applied: state.node.admin().apply_latencies(),
-    };
-    let text = state.scrapes.text(|| metrics::render(&state.status(), times)).await;
+    let applied = state.node.admin().apply_latencies();
+    let render = || metrics::render(&state.status(), &state.settings.activity, applied);
+    let text = state.scrapes.text(render).await;
     // Prometheus takes the version of the text format from this header.
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
@@ -165,10 +168,11 @@ async fn status(State(state): State<Arc<ApiState>>) -> Response {
 async fn unknown_path(uri: Uri) -> ApiError {
     let error = format!(
         "there is no path {}. Available are / (the dashboard), /health, /ready, /metrics and, \
-         below /api/v1/, status, status/live, record, records, records/set, records/delete, watch, \
+         below /api/v1/, status, status/live, slowlog, record, record/members, records, \
+         records/set, records/delete, watch, \
          tables, tables/create, tables/alter, tables/drop, tables/approve, tables/choose, \
          members/forget, strict/recover, conflicts, conflicts/resolve, conflicts/undo, converged, \
-         digest, backup, restore, drills/cut, drills/heal and drills/rehearse",
+         digest, backup, restore, drills/cut, drills/heal, drills/rehearse and upgrade/finish",
         uri.path()
     );
     ApiError::new(StatusCode::NOT_FOUND, error)

@@ -27,7 +27,9 @@ const API: &str = "/api/v1/";
 const COMMANDS: &[(&str, &str)] = &[
     ("status", "tombolo|status"),
     ("status/live", "tombolo|status"),
+    ("slowlog", "slowlog|get"),
     ("record", "get"),
+    ("record/members", "get"),
     ("records", "scan"),
     ("records/set", "set"),
     ("records/delete", "del"),
@@ -226,6 +228,9 @@ impl Caller {
         };
         let classes = [
             ("read", may("get") && may("scan")),
+            ("set", may("set")),
+            ("delete", may("del")),
+            ("slowlog", may("slowlog|get")),
             ("write", may("set") && may("del") && may("tombolo|resolve")),
             ("operate", may("tombolo|alter")),
             ("drill", self.user.is_unrestricted()),

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use tombolo::status::Latencies;
 use tombolo_tls::Tls;
 
 use crate::password::Password;
+use crate::resp::Activity;
 use crate::resp::acl::{AclFile, Log};
 
 /// Options of the HTTP interface.
@@ -20,8 +20,8 @@ pub struct Settings {
     /// Maximum number of open connections. At the limit, the longest-idle connection is closed to
     /// make room for a new one.
     pub max_connections: usize,
-    /// Times for which Redis clients waited for acknowledgements, shown in the metrics.
-    pub ack_latencies: Arc<Latencies>,
+    /// Figures of the node's Redis server, for the metrics and the dashboard.
+    pub activity: Arc<Activity>,
 }
 
 impl Default for Settings {
@@ -33,7 +33,7 @@ impl Default for Settings {
             tls: None,
             drills: false,
             max_connections: 256,
-            ack_latencies: Arc::default(),
+            activity: Arc::default(),
         }
     }
 }

@@ -11,6 +11,7 @@ use tombolo::{Declaration, Kind, Status};
 
 use super::metrics;
 use super::view::Json;
+use crate::resp::Activity;
 
 /// Builds a `#[non_exhaustive]` struct from its default and the fields of a struct literal.
 macro_rules! build {
@@ -48,6 +49,7 @@ fn status() -> Status {
         tables: vec![table("default")],
         discovery: build!(DiscoveryStatus {
             works: true,
+            expected: 3,
             addresses: vec![],
             error: None,
             nodes: vec![],
@@ -274,8 +276,8 @@ fn full_status() -> Status {
     status.snapshots = Some(build!(SnapshotStatus {
         dir: "/a".into(),
         every: Duration::from_secs(3),
+        saved_until: Some(at(8_000)),
         error: None,
-        set_aside: vec!["x".into()],
         tables: [("T".to_owned(), build!(TableSnapshot { at: at(1), bytes: 2 }))].into(),
     }));
     status.strict = Some(strict());
@@ -305,13 +307,13 @@ fn every_field_of_the_status_is_documented() {
     }
 }
 
-fn times(latencies: &Latencies) -> metrics::Times<'_> {
-    metrics::Times { acknowledged: latencies, applied: latencies }
+fn render(status: &Status) -> String {
+    metrics::render(status, &Activity::default(), &Latencies::default())
 }
 
 #[test]
 fn every_metric_has_help_and_type_before_its_samples() {
-    let text = metrics::render(&status(), times(&Latencies::default()));
+    let text = render(&status());
     let mut described = Vec::new();
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -333,11 +335,11 @@ fn every_metric_has_help_and_type_before_its_samples() {
 
 #[test]
 fn every_metric_is_documented() {
-    let page = include_str!("../../../../docs/operations.md");
-    let text = metrics::render(&full_status(), times(&Latencies::default()));
+    let page = include_str!("../../../../docs/metrics.md");
+    let text = render(&full_status());
     for described in text.lines().filter_map(|line| line.strip_prefix("# TYPE tombolo_")) {
         let name = described.split(' ').next().unwrap();
-        assert!(page.contains(&format!("`{name}`")), "docs/operations.md has no row for {name}");
+        assert!(page.contains(&format!("`{name}`")), "docs/metrics.md has no row for {name}");
     }
 }
 
@@ -346,10 +348,14 @@ fn metrics_carry_what_the_status_says() {
     let mut status = status();
     status.tables[0].progress = Some(progress());
     status.strict = Some(strict());
-    let text = metrics::render(&status, times(&Latencies::default()));
+    status.snapshots = full_status().snapshots;
+    let text = render(&status);
     for line in [
         "tombolo_uptime_seconds 9",
         "tombolo_ready 1",
+        "tombolo_expected_nodes 3",
+        "tombolo_snapshot_age_seconds 2",
+        "tombolo_snapshot_interval_seconds 3",
         "tombolo_strict_available 1",
         "tombolo_strict_alarms 1",
         "tombolo_strict_voters 1",

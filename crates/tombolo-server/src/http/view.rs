@@ -11,12 +11,12 @@ mod request;
 
 pub use change::{ChangeView, ChangedRecord};
 pub use convergence::{DigestPartView, DigestView, SumView};
-pub use live::{LiveTable, LiveView, Sample, UserView};
+pub use live::{ClientsSample, LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
-    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, NameQuery, RecordQuery,
-    RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery, TableQuery,
-    UndoQuery, WatchQuery,
+    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, MembersQuery, NameQuery,
+    RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery,
+    TableQuery, UndoQuery, WatchQuery,
 };
 
 pub use crate::conflicts::ConflictsView;

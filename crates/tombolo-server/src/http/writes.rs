@@ -8,7 +8,7 @@ use tombolo::{Ack, Kind, Receipt};
 
 use super::given::required;
 use super::params::Call;
-use super::response::{self, Answer, ApiError};
+use super::response::{self, Answer, ApiError, bad};
 use super::view::{DeleteQuery, SetQuery};
 use crate::declare::PATIENCE;
 use crate::operate::OperationError;
@@ -20,6 +20,9 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
     let value = required(query.value, query.value_base64, "value")?;
     let (table, key) = caller.locate(&query.table, key)?;
     let value = value.value(&table, &key)?;
+    if query.keep_ttl && (query.ttl_ms.is_some() || table.kind() == Kind::Bag) {
+        return Err(bad("keep_ttl goes neither with ttl_ms nor with a bag: leave it out"));
+    }
 
     let receipt = match table.kind() {
         // A bag has no single value that could be replaced.
@@ -28,8 +31,8 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
             Some(table.insert_object(&key, &value, expires).map_err(OperationError::from)?)
         }
         Kind::Set | Kind::OrderedSet => {
-            let expiry =
-                query.ttl_ms.map(Duration::from_millis).map_or(Expiry::Default, Expiry::In);
+            let otherwise = if query.keep_ttl { Expiry::Keep } else { Expiry::Default };
+            let expiry = query.ttl_ms.map(Duration::from_millis).map_or(otherwise, Expiry::In);
             write(&table, key, Edit::Put { value: value.into(), expiry }).await?
         }
     };

@@ -7,6 +7,7 @@
 //! replies. Commands never access the socket, and reads of a table never wait.
 
 pub mod acl;
+mod activity;
 mod clients;
 pub(crate) mod commands;
 mod connection;
@@ -25,9 +26,9 @@ mod own_tables;
 mod sentinel;
 mod session;
 mod settings;
-mod shared;
+pub(crate) mod shared;
 mod sources;
-mod statistics;
+pub(crate) mod statistics;
 mod tuning;
 
 use std::future::pending;
@@ -61,6 +62,7 @@ use crate::accept::Failures;
 use crate::databases::{DEFAULT_TABLE, open};
 use crate::socket::Socket;
 
+pub use activity::Activity;
 pub use export::LEFT_OUT;
 pub use sentinel::{Address, SentinelPort};
 pub use settings::Settings;
@@ -120,6 +122,7 @@ pub async fn run(
         return Ok(());
     };
     let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel));
+    shared.settings.activity.attach(&shared);
 
     let mut connections = JoinSet::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));

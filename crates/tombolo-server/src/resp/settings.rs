@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tombolo::status::Latencies;
 use tombolo::{Ack, Consistency, Evict};
 use tombolo_tls::Tls;
 
 use super::acl::{AclFile, Log};
+use super::activity::Activity;
 use crate::password::Password;
 
 /// Options of the Redis server.
@@ -52,9 +52,9 @@ pub struct Settings {
     pub stall_timeout: Duration,
     /// Time after which an unauthenticated connection is closed, if a password is required.
     pub login_timeout: Duration,
-    /// Histogram of the times that write replies waited for acknowledgements. Share it with
-    /// [`http::Settings`](crate::http::Settings), which exports it.
-    pub ack_latencies: Arc<Latencies>,
+    /// Figures of this server. Share them with [`http::Settings`](crate::http::Settings), for the
+    /// metrics and the dashboard.
+    pub activity: Arc<Activity>,
     /// Log of refusals for `ACL LOG`. Share it with [`http::Access`](crate::http::Access), which
     /// adds the refused HTTP requests.
     pub refusals: Arc<Log>,
@@ -79,7 +79,7 @@ impl Default for Settings {
             idle_timeout: None,
             stall_timeout: Duration::from_secs(60),
             login_timeout: Duration::from_secs(10),
-            ack_latencies: Arc::default(),
+            activity: Arc::default(),
             refusals: Arc::default(),
         }
     }

@@ -388,6 +388,8 @@ fn http_has_the_same_users() {
     refused(get("/api/v1/record?table=default&key=other"));
     refused(get("/api/v1/conflicts"));
     refused(get("/api/v1/backup"));
+    refused(get("/api/v1/slowlog"));
+    refused(get("/api/v1/record/members?table=default&key=other"));
     let set = r#"{"table": "default", "key": "app:a", "value": "2"}"#;
     let answer = request(server.http, "POST", "/api/v1/records/set", reader, set);
     refused((answer.0, serde_json::from_str(&answer.1).unwrap()));

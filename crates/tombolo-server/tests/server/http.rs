@@ -83,7 +83,8 @@ fn tables_are_created_and_altered() {
     refused(create(json!({ "name": "t", "kind": "bag" })), 409, &["declared", "ordered_set"]);
 
     refused(create(json!({ "name": "x", "policy": "lww" })), 400, &["not a policy", "newest"]);
-    refused(create(json!({ "name": "x", "owner_down": "hide" })), 400, &["policy=newest"]);
+    let lossy = json!({ "name": "x", "policy": "last_writer_wins", "owner_down": "hide" });
+    refused(create(lossy), 400, &["policy=newest"]);
     refused(create(json!({ "name": "x", "kind": "list" })), 400, &["ordered_set or bag"]);
     refused(create(json!({ "name": "x", "ttl_ms": 0 })), 400, &["leave it out"]);
     refused(create(json!({ "name": "x", "ttl_ms": -5 })), 400, &["ttl_ms", "-5"]);

@@ -137,7 +137,7 @@ fn tables_are_created_and_altered() {
 fn a_refused_creation_changes_nothing() {
     let (_server, mut client) = server();
     client.refused("tombolo create x policy lww", &["\"lww\" is not a policy", "newest"]);
-    client.refused("tombolo create x owner_down hide", &["policy=newest"]);
+    client.refused("tombolo create x policy last_writer_wins owner_down hide", &["policy=newest"]);
     client.refused("tombolo create x kind list", &["\"list\" is not a kind", "ordered_set"]);
     client.refused("tombolo create x ttl 0", &["leave it out"]);
     client.refused("tombolo create x policy last_version(no:path)", &["no:path"]);

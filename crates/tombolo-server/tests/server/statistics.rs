@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::support::{Client, Server, pair, server, until};
+use crate::support::{Client, Server, pair, server, until, web};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 
@@ -12,6 +12,37 @@ fn info(client: &mut Client, section: &str, field: &str) -> String {
     let text = client.info(section);
     let mut found = text.lines().filter_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     found.next().unwrap_or_else(|| panic!("{field} is not in {text}")).to_owned()
+}
+
+#[test]
+fn the_metrics_count_clients_commands_and_error_replies() {
+    let (server, mut client) = server();
+    let mut blocked = server.connect();
+    blocked.command(&[b"BLPOP", b"jobs", b"0"]);
+    for _ in 0..3 {
+        client.ask("set a x", "+OK|");
+    }
+    client.call("mget a b c");
+    client.refused("lpush a x", &["WRONGTYPE"]);
+    let metrics = || web::request(server.http, "GET", "/metrics", "", "").1;
+    for line in [
+        "clients 2",
+        "clients_blocked 1",
+        "connections_total 2",
+        "keyspace_hits_total 1",
+        "keyspace_misses_total 2",
+        "commands_total{command=\"set\"} 3",
+        "command_duration_seconds_count 5",
+        "error_replies_total{code=\"WRONGTYPE\"} 1",
+        "error_replies_total{code=\"OOM\"} 0",
+    ] {
+        until(line, || metrics().contains(&format!("\ntombolo_{line}\n")));
+    }
+    let page = include_str!("../../../../docs/metrics.md");
+    for described in metrics().lines().filter_map(|line| line.strip_prefix("# TYPE tombolo_")) {
+        let name = described.split(' ').next().unwrap();
+        assert!(page.contains(&format!("`{name}`")), "docs/metrics.md has no row for {name}");
+    }
 }
 
 #[test]

@@ -74,8 +74,8 @@ pub(super) fn refuse_huge(start: *mut u8, size: usize) {
     unsafe { libc::madvise(start.cast(), size, libc::MADV_NOHUGEPAGE) };
 }
 
-/// Breaks the huge pages of a mapping of [`map_huge`] into ordinary ones. What [`discard`] takes out
-/// of a huge page is not freed: it only stops counting as resident, and a control group still
+/// Breaks the huge pages of a mapping of [`map_huge`] into ordinary ones. What [`discard`] takes
+/// out of a huge page is not freed: it only stops counting as resident, and a control group still
 /// charges for it.
 pub(super) fn split_huge(start: *mut u8, size: usize) {
     refuse_huge(start, size);

@@ -4,7 +4,7 @@
 //! can tell each other why they do not link: the magic bytes, the version after the kind of a hello
 //! and a welcome, and the refusal because of the version.
 
-use super::{Handshake, Hello, Lane, MAGIC, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
+use super::{Handshake, Hello, Lane, MAGIC, MAX_ACCEPTED, Refusal, Welcome, check_level};
 use crate::frame::{MAX_HELLO_FRAME, framed, split};
 use crate::parts::{read_members, read_name, read_start, write_members, write_names, write_node};
 use crate::read::{Read, Reader};
@@ -75,8 +75,8 @@ pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
 
 /// Decodes a frame of the handshake, beginning with its kind.
 ///
-/// A hello or a welcome of another protocol version is refused for that reason, whatever its other
-/// content.
+/// A hello or a welcome at a level that this release lacks is refused for that reason, whatever its
+/// other content.
 pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
     let mut reader = Reader::new("unknown handshake", frame);
     let message = match reader.u8("kind")? {
@@ -98,14 +98,13 @@ pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
 
 /// Reads the version, which comes first: the remaining fields may differ in another version.
 fn read_protocol(reader: &mut Reader<'_>) -> Result<u16, Refusal> {
-    match reader.u16("protocol")? {
-        PROTOCOL => Ok(PROTOCOL),
-        theirs => Err(Refusal::Protocol { ours: PROTOCOL, theirs }),
-    }
+    check_level(reader.u16("protocol")?)
 }
 
 pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
     write::u16(out, hello.protocol);
+    write::u16(out, *hello.speaks.start());
+    write::u16(out, *hello.speaks.end());
     write_names(out, &hello.clusters);
     write_node(out, &hello.id);
     write::string(out, &hello.address);
@@ -114,11 +113,13 @@ pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
     out.extend_from_slice(&hello.key);
     write::flag(out, hello.encrypts);
     write::u64(out, hello.clock.0);
+    write::bytes(out, &hello.more);
 }
 
 fn read_hello(reader: &mut Reader<'_>) -> Result<Hello, Refusal> {
     Ok(Hello {
         protocol: read_protocol(reader)?,
+        speaks: reader.u16("lowest")?..=reader.u16("highest")?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
@@ -127,28 +128,34 @@ fn read_hello(reader: &mut Reader<'_>) -> Result<Hello, Refusal> {
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,
         clock: Millis(reader.u64("clock")?),
+        more: reader.bytes("more")?.to_vec(),
     })
 }
 
 pub(super) fn write_welcome(out: &mut Vec<u8>, welcome: &Welcome) {
     write::u16(out, welcome.protocol);
+    write::u16(out, *welcome.speaks.start());
+    write::u16(out, *welcome.speaks.end());
     write_names(out, &welcome.clusters);
     write_node(out, &welcome.id);
     write::string(out, &welcome.address);
     out.extend_from_slice(&welcome.key);
     write::flag(out, welcome.encrypts);
     write::u64(out, welcome.clock.0);
+    write::bytes(out, &welcome.more);
 }
 
 fn read_welcome(reader: &mut Reader<'_>) -> Result<Welcome, Refusal> {
     Ok(Welcome {
         protocol: read_protocol(reader)?,
+        speaks: reader.u16("lowest")?..=reader.u16("highest")?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
         address: read_name(reader, "address")?,
         key: reader.array("key")?,
         encrypts: reader.flag("encrypts")?,
         clock: Millis(reader.u64("clock")?),
+        more: reader.bytes("more")?.to_vec(),
     })
 }
 

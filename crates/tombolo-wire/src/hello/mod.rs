@@ -45,13 +45,20 @@ pub use refusal::Refusal;
 
 pub use crate::parts::MAX_NAME;
 
+use std::ops::RangeInclusive;
 use tombolo_core::{Member, Millis, NodeId};
 
 /// The first bytes that each side sends on a connection. They identify the protocol.
 pub const MAGIC: [u8; 4] = *b"TMBL";
 
-/// Version of the protocol between nodes.
-pub const PROTOCOL: u16 = 14;
+/// Highest version of the protocol between nodes that this release speaks.
+pub const PROTOCOL: u16 = 15;
+
+/// Lowest version that this release speaks: the highest of the release before, if there is one.
+pub const OLDEST_PROTOCOL: u16 = 15;
+
+/// All versions that this release speaks. It reads each of them, and writes the cluster's level.
+pub const PROTOCOLS: RangeInclusive<u16> = OLDEST_PROTOCOL..=PROTOCOL;
 
 /// Largest number of secrets, and of cluster names, that a node may accept at once.
 pub const MAX_ACCEPTED: usize = 8;
@@ -82,8 +89,10 @@ impl Lane {
 /// The first message of a dialer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The dialer's [`PROTOCOL`] version.
+    /// The dialer's level: the version of the protocol that it writes.
     pub protocol: u16,
+    /// The versions that the dialer's release speaks.
+    pub speaks: RangeInclusive<u16>,
     /// Cluster names that the dialer accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
@@ -100,13 +109,18 @@ pub struct Hello {
     pub encrypts: bool,
     /// Current time by the dialer's clock.
     pub clock: Millis,
+    /// Fields that a later release has added. This release sends none and skips them, but the
+    /// proofs cover them.
+    pub more: Vec<u8>,
 }
 
 /// The first message of an acceptor.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Welcome {
-    /// The acceptor's [`PROTOCOL`] version.
+    /// The acceptor's level: the version of the protocol that it writes.
     pub protocol: u16,
+    /// The versions that the acceptor's release speaks.
+    pub speaks: RangeInclusive<u16>,
     /// Cluster names that the acceptor accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
@@ -119,6 +133,9 @@ pub struct Welcome {
     pub encrypts: bool,
     /// Current time by the acceptor's clock.
     pub clock: Millis,
+    /// Fields that a later release has added. This release sends none and skips them, but the
+    /// proofs cover them.
+    pub more: Vec<u8>,
 }
 
 /// A message of the handshake.
@@ -156,6 +173,8 @@ pub enum Handshake {
 /// The part of the handshake that is the same on every connection of a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
+    /// The version of the protocol that the node writes.
+    pub level: u16,
     /// Cluster names that the node accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
@@ -170,7 +189,8 @@ impl Identity {
     /// Creates the hello of this node.
     pub fn hello(&self, lane: Lane, link: u64, key: DialerKey, clock: Millis) -> Hello {
         Hello {
-            protocol: PROTOCOL,
+            protocol: self.level,
+            speaks: PROTOCOLS,
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
@@ -179,37 +199,58 @@ impl Identity {
             key,
             encrypts: self.encrypts,
             clock,
+            more: Vec::new(),
         }
     }
 
     /// Creates the welcome of this node in response to a hello, which must have been checked.
     pub fn welcome(&self, key: AcceptorKey, clock: Millis) -> Welcome {
         Welcome {
-            protocol: PROTOCOL,
+            protocol: self.level,
+            speaks: PROTOCOLS,
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
             key,
             encrypts: self.encrypts,
             clock,
+            more: Vec::new(),
         }
     }
 }
 
-/// Checks a dialer's hello: the protocol must be the same, and at least one cluster name shared.
+/// Checks a dialer's hello: each node must speak the level of the other, and at least one cluster
+/// name must be shared.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
-    check_cluster(mine, theirs.protocol, &theirs.clusters)
+    check_level(theirs.protocol)?;
+    check_range(mine.level, &theirs.speaks)?;
+    check_cluster(mine, &theirs.clusters)
 }
 
 /// Checks an acceptor's welcome in the same way as [`check_hello`].
 pub fn check_welcome(mine: &Identity, theirs: &Welcome) -> Result<(), Refusal> {
-    check_cluster(mine, theirs.protocol, &theirs.clusters)
+    check_level(theirs.protocol)?;
+    check_range(mine.level, &theirs.speaks)?;
+    check_cluster(mine, &theirs.clusters)
 }
 
-fn check_cluster(mine: &Identity, protocol: u16, clusters: &[String]) -> Result<(), Refusal> {
-    if protocol != PROTOCOL {
-        return Err(Refusal::Protocol { ours: PROTOCOL, theirs: protocol });
+/// Checks that this release speaks the level of another node.
+fn check_level(theirs: u16) -> Result<u16, Refusal> {
+    let ours = theirs.clamp(OLDEST_PROTOCOL, PROTOCOL);
+    if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
+}
+
+/// Checks that the other release speaks this node's level. Even a release that is too new is
+/// refused: its higher level would finish an upgrade that the operator has not finished.
+fn check_range(ours: u16, speaks: &RangeInclusive<u16>) -> Result<(), Refusal> {
+    if speaks.contains(&ours) {
+        return Ok(());
     }
+    let theirs = if ours < *speaks.start() { *speaks.start() } else { *speaks.end() };
+    Err(Refusal::Protocol { ours, theirs })
+}
+
+fn check_cluster(mine: &Identity, clusters: &[String]) -> Result<(), Refusal> {
     if common_cluster(&mine.clusters, clusters).is_none() {
         return Err(Refusal::Cluster { ours: mine.clusters.clone(), theirs: clusters.to_vec() });
     }

@@ -14,10 +14,12 @@ pub enum Refusal {
          use the address given as --listen of a Tombolo node (Redis clients use --resp)"
     )]
     NotTombolo,
-    /// The nodes use different versions of the protocol.
+    /// One node does not speak the level of the other. Each version is the one nearest to the
+    /// other.
     #[error(
         "the protocol versions differ: the refusing node speaks {ours}, the refused node \
-         {theirs}; run releases of Tombolo with the same protocol on both"
+         {theirs}; upgrade the node with the lower one, release by release, with `tombolo upgrade \
+         finish` after each"
     )]
     Protocol {
         /// Version of the refusing node.

@@ -4,6 +4,7 @@ use super::*;
 
 fn identity(name: &str) -> Identity {
     Identity {
+        level: PROTOCOL,
         clusters: vec!["prod".to_owned()],
         id: NodeId { name: name.to_owned(), started: 1_000_000 },
         address: format!("{name}:7381"),
@@ -44,6 +45,16 @@ fn another_protocol_or_cluster_is_refused_with_both_values() {
     let clusters = vec!["test".to_owned(), "dev".to_owned()];
     let refusal = Refusal::Cluster { ours: vec!["prod".to_owned()], theirs: clusters.clone() };
     assert_eq!(check(&Hello { clusters, ..hello() }), Err(refusal));
+}
+
+#[test]
+fn a_release_links_only_if_it_speaks_the_level() {
+    let next = Hello { speaks: PROTOCOL..=PROTOCOL + 1, more: vec![1, 2], ..hello() };
+    assert_eq!(check(&next), Ok(()));
+    for (speaks, theirs) in [(1..=2, 2), (PROTOCOL + 1..=PROTOCOL + 2, PROTOCOL + 1)] {
+        let refusal = Refusal::Protocol { ours: PROTOCOL, theirs };
+        assert_eq!(check(&Hello { speaks, ..hello() }), Err(refusal));
+    }
 }
 
 #[test]
@@ -119,8 +130,10 @@ fn a_derived_number_depends_on_secret_and_purpose() {
 fn a_proof_covers_every_field_of_both_sides() {
     let secret = Secret::from("shibboleth");
     let right = proof(&secret, Role::Acceptor, &hello(), &welcome());
-    let hellos: [fn(&mut Hello); 11] = [
+    let hellos: [fn(&mut Hello); 13] = [
         |hello| hello.protocol += 1,
+        |hello| hello.speaks = 1..=99,
+        |hello| hello.more.push(0),
         |hello| hello.clusters[0].push('x'),
         |hello| hello.clusters.push("x".to_owned()),
         |hello| hello.id.name.push('x'),
@@ -137,8 +150,10 @@ fn a_proof_covers_every_field_of_both_sides() {
         change(&mut changed);
         assert_ne!(proof(&secret, Role::Acceptor, &changed, &welcome()), right, "{changed:?}");
     }
-    let welcomes: [fn(&mut Welcome); 9] = [
+    let welcomes: [fn(&mut Welcome); 11] = [
         |welcome| welcome.protocol += 1,
+        |welcome| welcome.speaks = 1..=99,
+        |welcome| welcome.more.push(0),
         |welcome| welcome.clusters[0].push('x'),
         |welcome| welcome.clusters.push("x".to_owned()),
         |welcome| welcome.id.name.push('x'),
@@ -160,11 +175,11 @@ fn a_proof_is_a_plain_hmac() {
     // Detects a change of the covered bytes, which would keep releases of the same version apart.
     // The expected value was computed with Python's `hmac` module from the layout in
     // docs/protocol.md, for a handshake that names version 7.
-    let hello = Hello { protocol: 7, ..hello() };
-    let welcome = Welcome { protocol: 7, ..welcome() };
+    let hello = Hello { protocol: 7, speaks: 7..=8, ..hello() };
+    let welcome = Welcome { protocol: 7, speaks: 7..=8, ..welcome() };
     let proof = proof(&Secret::from("shibboleth"), Role::Dialer, &hello, &welcome);
     let hex: String = proof.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(hex, "5f2e31948c75ad532e390c26eed8f2dbcd58b606f6f3d47e46ddc97c65722bde");
+    assert_eq!(hex, "3aadf38656ebdfa911cbf3792ad5980329aaa98a413307689b3588f194002a78");
 }
 
 #[test]

@@ -44,8 +44,13 @@ pub fn decode_frames(frame: &[u8]) {
             assert_eq!(frame.len(), 9)
         }
         Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
+        Ok(Frame::Memory { .. }) => assert_eq!(frame.len(), 17),
         Ok(Frame::Busy) => assert_eq!(frame.len(), 1),
         Ok(Frame::Strict(message)) => assert_eq!(message, &frame[1..]),
+        Ok(Frame::Releases(releases)) => {
+            tombolo_wire::encode_releases(&mut again, &releases);
+            assert_eq!(&again[4..], frame);
+        }
         Ok(Frame::Used { table, uses }) => {
             tombolo_wire::encode_used(&mut again, table, &uses);
             assert_eq!(&again[4..], frame);

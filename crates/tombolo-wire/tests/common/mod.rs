@@ -437,6 +437,8 @@ fn hello() -> impl Strategy<Value = Hello> {
     (names(), node_id(), r"\PC{0,20}", lane, numbers).prop_map(
         |(clusters, id, address, lane, (link, key, encrypts, clock))| Hello {
             protocol: PROTOCOL,
+            speaks: PROTOCOL..=PROTOCOL + 1,
+            more: address.clone().into_bytes(),
             clusters,
             id,
             address,
@@ -454,6 +456,8 @@ fn welcome() -> impl Strategy<Value = Welcome> {
     (names(), node_id(), r"\PC{0,20}", numbers).prop_map(
         |(clusters, id, address, (public, tag, encrypts, clock))| Welcome {
             protocol: PROTOCOL,
+            speaks: PROTOCOL..=PROTOCOL + 1,
+            more: address.clone().into_bytes(),
             clusters,
             id,
             address,

@@ -1,12 +1,12 @@
 //! The frames of the handshake.
 
 use super::{MEMBER, assert_bytes, hex, member};
-use tombolo_core::Millis;
+use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::hello::{
     Handshake, Hello, Lane, PROTOCOL, Refusal, Welcome, decode_handshake, encode_handshake,
     encode_opening, split_opening,
 };
-use tombolo_wire::{MAX_FRAME, split};
+use tombolo_wire::{Frame, MAX_FRAME, Release, Releases, decode_frame, encode_releases, split};
 
 #[track_caller]
 fn check_handshake(message: Handshake, golden: &str) {
@@ -21,6 +21,7 @@ fn check_handshake(message: Handshake, golden: &str) {
 fn hello_after_the_magic_bytes() {
     let hello = Handshake::Hello(Hello {
         protocol: PROTOCOL,
+        speaks: 14..=16,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
         address: "h:1".to_owned(),
@@ -29,6 +30,7 @@ fn hello_after_the_magic_bytes() {
         key: [0xee; 32],
         encrypts: true,
         clock: Millis(0x0304),
+        more: vec![0xab],
     });
     let mut out = Vec::new();
     encode_opening(&mut out, &hello);
@@ -36,8 +38,8 @@ fn hello_after_the_magic_bytes() {
     assert_bytes(
         &out,
         &format!(
-            "544d424c 4e000000 20 0e00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 \
-             02 0700000000000000 {key} 01 0403000000000000"
+            "544d424c 54000000 20 0f00 0e00 1000 02 04 70726f64 03 6f6c64 02 6e31 \
+             0201000000000000 03 683a31 02 0700000000000000 {key} 01 0403000000000000 01 ab"
         ),
     );
     let frame = split_opening(&out).unwrap().unwrap().0;
@@ -48,12 +50,12 @@ fn hello_after_the_magic_bytes() {
 fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
     let frame = hex("20 0100 04 70726f64 02 6e31 0201000000000000 03 683a31 02 0700000000000000 \
          eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee 0403000000000000");
-    let refusal = Refusal::Protocol { ours: 14, theirs: 1 };
+    let refusal = Refusal::Protocol { ours: 15, theirs: 1 };
     assert_eq!(decode_handshake(&frame), Err(refusal.clone()));
     assert_eq!(
         refusal.to_string(),
-        "the protocol versions differ: the refusing node speaks 14, the refused node 1; run \
-         releases of Tombolo with the same protocol on both"
+        "the protocol versions differ: the refusing node speaks 15, the refused node 1; upgrade \
+         the node with the lower one, release by release, with `tombolo upgrade finish` after each"
     );
 }
 
@@ -61,19 +63,21 @@ fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
 fn welcome() {
     let welcome = Handshake::Welcome(Welcome {
         protocol: PROTOCOL,
+        speaks: 14..=16,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
         address: "h:1".to_owned(),
         key: [0xee; 48],
         encrypts: true,
         clock: Millis(0x0304),
+        more: vec![0xab],
     });
     let key = "ee".repeat(48);
     check_handshake(
         welcome,
         &format!(
-            "55000000 21 0e00 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 03 683a31 {key} \
-             01 0403000000000000"
+            "5b000000 21 0f00 0e00 1000 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 \
+             03 683a31 {key} 01 0403000000000000 01 ab"
         ),
     );
 }
@@ -131,4 +135,15 @@ fn every_refusal() {
     for (refusal, golden) in cases {
         check_handshake(Handshake::Refuse(refusal), golden);
     }
+}
+
+#[test]
+fn the_level_and_the_releases() {
+    let release = Release { name: "1.0".to_owned(), lowest: 15, highest: 16 };
+    let releases = Releases { level: 15, processes: vec![(Incarnation(7), release)] };
+    let mut out = Vec::new();
+    encode_releases(&mut out, &releases);
+    assert_bytes(&out, "14000000 1d 0f00 01 0700000000000000 03 312e30 0f00 1000");
+    let mut dots = Vec::new();
+    assert_eq!(decode_frame(&out[4..], Incarnation(7), &mut dots), Ok(Frame::Releases(releases)));
 }

@@ -1,6 +1,7 @@
 //! The exact bytes of one frame of each kind. A test fails when the format changes.
 //!
-//! Such a change needs a new number of `PROTOCOL` and a new `docs/protocol.md`.
+//! Such a change needs a new number of `PROTOCOL`, and a new `docs/protocol.md`. The bytes are also
+//! in `frozen/`, so that it does not suffice to correct them here.
 
 mod handshake;
 mod topics;
@@ -20,6 +21,8 @@ use tombolo_wire::{
     split_packet,
 };
 
+include!("../../../../frozen/check.rs");
+
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
 const OTHER: Incarnation = Incarnation(0x52);
@@ -36,6 +39,7 @@ fn hex(text: &str) -> Vec<u8> {
 fn assert_bytes(bytes: &[u8], golden: &str) {
     let spelled: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(bytes, hex(golden), "the frame is {spelled} now");
+    assert_frozen("frame", bytes);
 }
 
 /// Checks that the message is encoded to these bytes, and that these bytes are decoded to the
@@ -434,6 +438,17 @@ fn taken() {
     assert_bytes(&out, "09000000 10 0201000000000000");
     let (frame, _) = split(&out, MAX_FRAME).unwrap().unwrap();
     assert_eq!(decode_frame(frame, SENDER, &mut Vec::new()), Ok(Frame::Taken { bytes: 0x0102 }));
+}
+
+#[test]
+fn memory() {
+    for (limit, bytes) in [(Some(3), "0300000000000000"), (None, "ffffffffffffffff")] {
+        let mut out = Vec::new();
+        tombolo_wire::encode_memory(&mut out, 0x0102, limit);
+        assert_bytes(&out, &format!("11000000 1e 0201000000000000 {bytes}"));
+        let memory = Frame::Memory { used: 0x0102, limit };
+        assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(memory));
+    }
 }
 
 #[test]

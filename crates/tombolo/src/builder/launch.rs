@@ -1,26 +1,26 @@
 //! Starting a node from its builder.
 
 use super::NodeBuilder;
-use crate::builder::start_error::StartError;
 use crate::callback::departure::Departure;
 use crate::callback::events::{Hook, NodeEvent, run_hook};
 use crate::clock::{now, steady, unix_micros};
 use crate::engine::discovery::{self, Search};
 use crate::engine::driver;
 use crate::engine::registry::{Host, Registry};
-use crate::engine::{Engine, Orders, Parts, accept, dial};
-use crate::engine::{cleaning, memory};
+use crate::engine::{Engine, Expected, Orders, Parts, accept, dial};
+use crate::engine::{cleaning, memory, upgrade};
 use crate::handle::Handle;
 use crate::mesh::handshake::Local;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
+use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
 use crate::strict;
 use std::io;
 use std::mem::take;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tombolo_core::{Limits, NodeId, Settings};
 use tombolo_discovery::{Discovery, Registration, Static};
-use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
+use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, OLDEST_PROTOCOL, Secret};
 
 impl NodeBuilder {
     /// Creates the node and starts its tasks.
@@ -51,12 +51,13 @@ impl NodeBuilder {
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
         let dir = self.data_dir.take();
+        let level = dir.as_deref().map_or(Ok(OLDEST_PROTOCOL), kept_level)?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
         let is_blank = found.as_ref().is_some_and(Found::is_empty) && !self.begin.at_once;
         let id = next_process(name, found.as_ref(), self.started_after);
-        let local = self.local(runtime, id, clusters, address).await?;
+        let local = self.local(runtime, id, clusters, address, level).await?;
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
         let common = Common::new(self.functions, self.max_memory);
@@ -82,16 +83,15 @@ impl NodeBuilder {
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
         let detector = self.detector;
-
         let parts =
             Parts { local, common, registry, node, throttle, detector, begin_after, expected };
         let (engine, orders) = Engine::new(parts, runtime.clone());
-        engine.is_blank.store(is_blank && expected > 1, Relaxed);
+        engine.is_blank.store(is_blank && expected.least > 1, Relaxed);
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             let loader = Arc::clone(keeper);
             let into = Arc::clone(&engine);
-            blocking(runtime, move || loader.load(&into, found)).await?;
+            blocking(runtime, move || loader.load(&into, found)).await??;
             engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
         let strict = strict::start(&engine, dir);
@@ -103,15 +103,16 @@ impl NodeBuilder {
         Ok(Node { handle: Handle::new(engine, strict, thread), ack, snapshots })
     }
 
-    /// Returns the sources of addresses, and the least number of nodes that the settings expect.
-    fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, usize), StartError> {
+    /// Returns the sources of addresses, and the number of nodes that the settings expect.
+    fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, Expected), StartError> {
         let mut backends = take(&mut self.discovery);
         if !self.join.is_empty() {
             backends.insert(0, Box::new(Static::new(&self.join).map_err(StartError::Join)?));
         }
         // A node that looks for others is not alone.
         let least = if backends.is_empty() { 1 } else { self.join.len().max(2) };
-        Ok((backends, self.begin.expect.unwrap_or(0).max(least)))
+        let named = self.begin.expect.unwrap_or(self.join.len()).max(1);
+        Ok((backends, Expected { least: named.max(least), named }))
     }
 
     /// Prepares the identity and credentials that the node needs for handshakes.
@@ -121,6 +122,7 @@ impl NodeBuilder {
         id: NodeId,
         clusters: Vec<String>,
         address: String,
+        level: u16,
     ) -> Result<Local, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
         let stretch = move || given.iter().map(Secret::stretched).collect();
@@ -137,6 +139,7 @@ impl NodeBuilder {
         };
         Ok(Local {
             id,
+            level: Arc::new(level.into()),
             clusters,
             address,
             secrets,
@@ -238,6 +241,12 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, puls
     }
 }
 
+/// Reads the level that the previous process left.
+fn kept_level(dir: &Path) -> Result<u16, StartError> {
+    let file = dir.join(upgrade::FILE);
+    upgrade::read_level(&file).map_err(|reason| StartError::Unreadable { file, reason })
+}
+
 /// Runs slow work of the start on a thread that may block.
 async fn blocking<R: Send + 'static>(
     runtime: &tokio::runtime::Handle,
@@ -253,7 +262,8 @@ fn open_snapshots(
 ) -> Result<(Arc<Keeper>, Found), StartError> {
     let failed = |error| StartError::Snapshots { dir: dir.clone(), error };
     let keeper = Keeper::open(dir.clone(), every).map_err(failed)?;
-    let found = keeper.check(clusters).map_err(failed)?;
+    let found = keeper.check(clusters)?;
+    strict::check(&dir)?;
     Ok((Arc::new(keeper), found))
 }
 

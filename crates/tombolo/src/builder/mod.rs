@@ -1,15 +1,14 @@
 //! Describing and starting a node.
 
 mod launch;
-pub(crate) mod start_error;
 
-use crate::builder::start_error::StartError;
 use crate::callback::departure::Departure;
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::codec::{Codec, decode_value};
 use crate::model::debug_as;
 use crate::model::receipt::Ack;
+use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::swim::detector::Detector;
 use launch::own_thread;

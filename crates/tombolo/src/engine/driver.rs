@@ -253,7 +253,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 impl Engine {
     /// Notes that the node is not blank any more, once it is synced with a majority.
     pub(crate) fn check_blank(&self) {
-        if self.is_blank.load(Relaxed) && 2 * (1 + self.mesh.links().len()) > self.expected {
+        if self.is_blank.load(Relaxed) && 2 * (1 + self.mesh.links().len()) > self.expected.least {
             let views = self.node.lock().table_views();
             self.is_blank.fetch_and(views.iter().any(|view| !view.missing.is_empty()), Relaxed);
         }

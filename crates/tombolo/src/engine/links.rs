@@ -55,6 +55,7 @@ impl Engine {
         self.forget_name_refusal(Duration::ZERO);
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.mesh.add(Arc::clone(&link));
+        self.tell_releases(&link);
         self.handle(Event::Linked { peer: link.peer.clone(), members });
         self.with_swim(|swim| swim.announce_to(&link.peer, address));
         self.topics.linked(&link);

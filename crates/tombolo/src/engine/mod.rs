@@ -26,6 +26,7 @@ pub(crate) mod rounds;
 mod serving;
 mod strangers;
 mod trace;
+pub(crate) mod upgrade;
 
 use crate::callback::events::Events;
 use crate::callback::tasks::Tasks;
@@ -93,8 +94,7 @@ pub(crate) struct Engine {
     pub(crate) procedures: Procedures,
     /// The receiver of the messages about strict tables. It returns false for a malformed one.
     pub(crate) messages: OnceLock<Box<Receive>>,
-    /// Number of nodes that the settings say the cluster has, at least.
-    pub(crate) expected: usize,
+    pub(crate) expected: Expected,
     /// See [`Admin::is_blank`](crate::Admin::is_blank).
     pub(crate) is_blank: AtomicBool,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
@@ -126,6 +126,8 @@ pub(crate) struct Engine {
     pub(crate) dropped: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
     pub(crate) pump: Notify,
+    /// Releases of the members, and the place of the level.
+    upgrade: upgrade::Upgrade,
     /// Admission of links.
     pub(crate) gate: Gate,
     /// Links that were refused.
@@ -145,7 +147,16 @@ pub(crate) struct Parts {
     pub(crate) throttle: Option<Throttle>,
     pub(crate) detector: Detector,
     pub(crate) begin_after: Option<Duration>,
-    pub(crate) expected: usize,
+    pub(crate) expected: Expected,
+}
+
+/// Size of the cluster according to the settings.
+#[derive(Clone, Copy)]
+pub(crate) struct Expected {
+    /// Number of nodes that the cluster has at least. Any discovery implies a second node.
+    pub(crate) least: usize,
+    /// Number of nodes that the settings name: `expect`, or else the addresses to join.
+    pub(crate) named: usize,
 }
 
 /// Work that an engine hands to its tasks.
@@ -196,6 +207,7 @@ impl Engine {
             runtime,
             dropped: Notify::new(),
             pump: Notify::new(),
+            upgrade: upgrade::Upgrade::default(),
             gate: Gate::default(),
             refusals: Refusals::default(),
             name_refused: Mutex::new(None),
@@ -288,6 +300,7 @@ impl Engine {
                     link.send(&message);
                     told |= link.control.waiting() > 0;
                     if let Message::AskClock { .. } | Message::Clock { .. } = message {
+                        link.say_memory(self.memory.used(), self.memory.limit());
                         timed.push(link);
                     } else {
                         sent |= link.data.waiting() > 0;

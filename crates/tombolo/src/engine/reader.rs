@@ -279,7 +279,9 @@ fn on_frame(
                 return Err(LaneError::Unreadable("a message about strict tables".to_owned()));
             }
         }
+        Frame::Releases(told) => engine.on_releases(link, told),
         Frame::Busy => excuse(engine, link),
+        Frame::Memory { used, limit } => *link.counters.memory.lock() = Some((used, limit)),
         Frame::DumpAsk(ask) => link.dumps.on_ask(ask),
         Frame::DumpPart(part) => link.dumps.on_part(part),
         Frame::Message(Message::Ack { table, seq }) => {

@@ -37,8 +37,8 @@ impl Account {
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are over
-    /// their budget and none holds more. The caller must free the memory then.
+    /// [`io::ErrorKind::OutOfMemory`] if this account is closed, because the node's clients are
+    /// over their budget and none holds more. The caller must free the memory then.
     #[inline]
     pub fn hold(&self, bytes: usize) -> io::Result<()> {
         self.hold_and_promise(bytes, 0)

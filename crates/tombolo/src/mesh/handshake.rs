@@ -15,6 +15,8 @@ mod tests;
 
 use super::noise::{self, Cipher, Exchange, Forged};
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -55,6 +57,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 pub(crate) struct Local {
     /// Identity of this process.
     pub(crate) id: NodeId,
+    /// The version of the protocol that this node writes.
+    pub(crate) level: Arc<AtomicU16>,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
     /// The address at which this node can be dialled.
@@ -329,6 +333,7 @@ impl Local {
 
     fn identity(&self) -> Identity {
         Identity {
+            level: self.level.load(Ordering::Acquire),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),

@@ -106,14 +106,28 @@ pub(crate) struct Counters {
     pub(crate) fresh: AtomicU64,
     /// The time of the oldest ping on the data lane without an answer, in microseconds, or 0.
     unanswered: AtomicU64,
+    /// Send time, in microseconds, of the latest ping that was answered on the control lane.
+    answered: AtomicU64,
     /// Send time, in microseconds, of the last ping that was sent on an idle data lane. Its answer
     /// measures the round trip.
     timed: AtomicU64,
     pub(crate) round_trip_micros: AtomicU64,
+    /// The peer's use of memory and its limit, as it has last reported them.
+    pub(crate) memory: Mutex<Option<(u64, Option<u64>)>>,
     pub(crate) bytes_in: AtomicU64,
     /// The part of `bytes_in` that pieces of syncs make up.
     pub(crate) pieces_in: AtomicU64,
     pub(crate) ops_in: AtomicU64,
+}
+
+impl Counters {
+    /// Returns true if pings kept passing on the control lane while one was stuck on the data lane.
+    /// A cut stops both lanes at once.
+    fn is_only_data_stuck(&self) -> bool {
+        let stuck_since = self.unanswered.load(Relaxed);
+        let passed_for = self.answered.load(Relaxed).saturating_sub(stuck_since) / 1_000;
+        stuck_since > 0 && passed_for >= 2 * LATE
+    }
 }
 
 impl Link {
@@ -191,6 +205,12 @@ impl Link {
     /// Returns the time since the data lane last made progress.
     pub(crate) fn data_silence(&self) -> Duration {
         Duration::from_millis(steady().0.saturating_sub(self.counters.heard_data.load(Relaxed)))
+    }
+
+    /// Queues this node's use of memory on a lane that is about to be written anyway.
+    pub(crate) fn say_memory(&self, used: u64, limit: Option<u64>) {
+        let lane = if self.control.waiting() > 0 { &self.control } else { &self.data };
+        lane.push_message(|out| tombolo_wire::encode_memory(out, used, limit));
     }
 
     /// Tells the peer that this node is alive, but answers late.
@@ -341,10 +361,10 @@ impl Link {
 
     /// Explains why the link ended, with a remedy if there is one.
     pub(crate) fn explain(&self, why: &str, silence_timeout: Duration) -> String {
-        // If the system gave up the data lane while the peer was still heard, small packets
-        // arrived, and only large ones were lost.
+        // The system's timeout alone proves nothing: after a cut it may come before the silence
+        // timeout.
         let is_heard = Duration::from_millis(self.silent_millis()) < silence_timeout;
-        if !self.data.has_timed_out() || !is_heard {
+        if !self.data.has_timed_out() || !is_heard || !self.counters.is_only_data_stuck() {
             return why.to_owned();
         }
         let peer = &self.peer.name;
@@ -383,6 +403,7 @@ impl Link {
 
     /// Handles the answer to the control lane ping sent at `sent`.
     pub(crate) fn on_pong(&self, sent: u64) {
+        self.counters.answered.fetch_max(sent, Relaxed);
         self.counters.round_trip_micros.store(steady_micros().saturating_sub(sent), Relaxed);
         let mut pinging = self.pinging.lock();
         // Callers that gave up are removed here, so that the list cannot grow without a bound.
@@ -431,4 +452,21 @@ fn ends((stream, cipher): Connection) -> (ReadingEnd, Lane) {
     let (reading, writing) = stream.into_split();
     let (sealer, opener) = cipher.unzip();
     ((reading, opener), Lane::new(writing, sealer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Counters;
+
+    #[test]
+    fn the_mtu_is_blamed_only_if_later_pings_passed_on_the_control_lane() {
+        let is_blamed = |unanswered: u64, answered: u64| {
+            let [unanswered, answered] = [unanswered, answered].map(|ms| (ms * 1_000).into());
+            Counters { unanswered, answered, ..Counters::default() }.is_only_data_stuck()
+        };
+        assert!(is_blamed(10_000, 14_000));
+        assert!(!is_blamed(10_000, 9_500), "a cut");
+        assert!(!is_blamed(10_000, 10_600), "a cut while the data lane was busy");
+        assert!(!is_blamed(0, 14_000), "no ping is stuck");
+    }
 }

@@ -94,6 +94,20 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, _| node.forget(name))
     }
 
+    /// Finishes a rolling upgrade: raises the level of the cluster to the highest version of the
+    /// protocol that the new release speaks. No node can go back to the old release afterwards.
+    /// Returns the level, also if there was nothing to finish. The other nodes learn it over their
+    /// links. Blocks while the level is written to the data directory.
+    ///
+    /// # Errors
+    ///
+    /// The reason, with its remedy: a member in this node's status, even one that is down, has not
+    /// announced the new version, or this node has not joined, or cannot write. Nothing has
+    /// changed then.
+    pub fn finish_upgrade(self) -> Result<u16, String> {
+        self.node.engine().finish_upgrade()
+    }
+
     /// Recovers the strict tables after a majority of their voters is lost for good. This node
     /// becomes the only voter, with all that its log has. The other nodes take its state, and vote
     /// again. Returns a text that says what may be lost.

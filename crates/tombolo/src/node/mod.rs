@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod health;
 mod majority;
+mod only_copy;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -105,6 +106,10 @@ impl From<DeclareError> for CreateError {
 }
 
 impl Node {
+    /// Versions of the protocol between nodes that this release speaks. A node links with a cluster
+    /// whose [level](crate::Status::level) is among them.
+    pub const PROTOCOLS: std::ops::RangeInclusive<u16> = tombolo_wire::hello::PROTOCOLS;
+
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.handle.engine
     }
@@ -433,10 +438,14 @@ impl Node {
         }
         self.handle.strict.hand_over().await;
         self.hand_over().await;
+        let linked = engine.mesh.links();
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
         // A request that this node took along would be uncertain.
         self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
+        if self.snapshots.is_none() {
+            only_copy::report(engine, linked.iter().map(|link| &link.peer));
+        }
         engine.stop(StopReason::Left);
         // The runtime that owns the port may be blocked.
         let _ = tokio::time::timeout(CATCH_UP, engine.port_freed.cancelled()).await;

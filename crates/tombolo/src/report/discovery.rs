@@ -35,6 +35,7 @@ pub(crate) fn of(engine: &Engine, members: &[MemberStatus]) -> DiscoveryStatus {
         works: found.error.is_none(),
         nodes: nodes.collect(),
         addresses: found.addresses,
+        expected: engine.expected.named,
         error: found.error,
         backends,
     }

@@ -8,7 +8,7 @@ pub(crate) mod readiness;
 mod verdict;
 
 use crate::clock::{moment, steady, steady_moment};
-use crate::engine::{Engine, freshness};
+use crate::engine::{Engine, freshness, upgrade};
 use crate::mesh::link::Link;
 use crate::mesh::security;
 use crate::model::memory::remark;
@@ -56,8 +56,7 @@ pub(crate) fn of(
     };
     let ids = known.iter().map(|known| &known.member.id);
     let names = Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect());
-    let members: Vec<MemberStatus> =
-        known.iter().enumerate().map(|(at, known)| member(known, &names, at == 0)).collect();
+    let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
     let mut table =
@@ -77,7 +76,8 @@ pub(crate) fn of(
         cluster: engine.local.cluster().to_owned(),
         cluster_names: engine.local.clusters.clone(),
         secrets: engine.local.secrets.len(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: upgrade::RELEASE.to_owned(),
+        level: engine.level(),
         started: started(&engine.me),
         address: engine.local.address.clone(),
         now: steady_moment(),
@@ -176,6 +176,7 @@ fn links(
 
 fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
     let ops = link.data.tally();
+    let memory = *link.counters.memory.lock();
     LinkStatus {
         peer: link.peer.name.clone(),
         since: moment(since),
@@ -191,10 +192,13 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
         ops_in: link.counters.ops_in.load(Relaxed),
         ops_out: ops.queued,
         overflows: ops.overflows,
+        memory_used: memory.map(|(used, _)| used),
+        memory_limit: memory.and_then(|(_, limit)| limit),
     }
 }
 
-fn member(known: &Known, names: &Names, is_self: bool) -> MemberStatus {
+fn member(engine: &Engine, known: &Known, names: &Names) -> MemberStatus {
+    let release = engine.release_of(known.member.id.incarnation());
     MemberStatus {
         name: known.member.id.name.clone(),
         address: known.member.address.clone(),
@@ -203,7 +207,10 @@ fn member(known: &Known, names: &Names, is_self: bool) -> MemberStatus {
         since: moment(known.since),
         evidence: known.evidence,
         linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
-        is_self,
+        is_self: known.member.id == engine.me,
+        protocol_min: release.as_ref().map(|release| release.lowest),
+        protocol_max: release.as_ref().map(|release| release.highest),
+        release: release.map(|release| release.name),
     }
 }
 

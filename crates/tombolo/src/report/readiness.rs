@@ -72,9 +72,10 @@ fn text(engine: &Engine, unready: &Unready) -> String {
             format!("{who}{address} is not linked: {cause}")
         }
         Unready::Peer(peer) => format!("{} has not joined a cluster yet either", peer.name),
-        Unready::Expected { here, expected } => {
-            format!("{here} of {expected} expected nodes are there")
-        }
+        Unready::Expected { here, expected } => format!(
+            "{here} of {expected} expected nodes are there; if a member is gone for good, run \
+             `tombolo forget NAME` on this node"
+        ),
         Unready::Filling(id) => match progress(engine, &table(id)) {
             Some(progress) => {
                 let short = lack_of_memory(engine, &progress);

@@ -185,6 +185,7 @@ mod tests {
             evidence,
             linked_to: if state == MemberState::Up { all.to_vec() } else { Vec::new() },
             is_self: name == "n1",
+            ..MemberStatus::default()
         }
     }
 

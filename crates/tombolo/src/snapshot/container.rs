@@ -17,9 +17,6 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 /// First bytes of every container.
 const MAGIC: &[u8; 8] = b"TOMBOLO\n";
 
-/// Version of the format. It is raised with every change to the container or to the bytes inside.
-const VERSION: u16 = 5;
-
 const PRELUDE: usize = 16;
 const HEAD: usize = 16;
 
@@ -36,6 +33,23 @@ pub(crate) enum Content {
     Backup = 2,
 }
 
+/// Version of snapshots. The next release must read it too.
+const SNAPSHOT_VERSION: u16 = 5;
+
+/// Version of backups. All later releases must read it.
+const BACKUP_VERSION: u16 = 5;
+
+impl Content {
+    /// Returns the version of the format. It is raised with every change to the container or to the
+    /// bytes inside; see `frozen/README.md`.
+    fn version(self) -> u16 {
+        match self {
+            Content::Snapshot => SNAPSHOT_VERSION,
+            Content::Backup => BACKUP_VERSION,
+        }
+    }
+}
+
 /// Reason why a snapshot or a backup cannot be read.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -44,10 +58,12 @@ pub enum Damage {
     #[error("it is no {0} of Tombolo")]
     Foreign(&'static str),
     /// Another release wrote the file. Use that release, or one that knows both versions.
-    #[error("it is of version {found}, and this release reads version {VERSION}")]
+    #[error("it is of version {found}, and this release reads version {known}")]
     Version {
         /// Version of the file.
         found: u16,
+        /// Version that this release reads.
+        known: u16,
     },
     /// Bytes of the file changed after it was written.
     #[error("its block {block} does not have the checksum that was written with it")]
@@ -81,7 +97,7 @@ impl Writer {
     pub(crate) fn new(content: Content, out: &mut Vec<u8>) -> Writer {
         let start = out.len();
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        out.extend_from_slice(&content.version().to_le_bytes());
         out.extend_from_slice(&[content as u8, 0]);
         let sum = xxh3_64(&out[start..]) as u32;
         out.extend_from_slice(&sum.to_le_bytes());
@@ -216,12 +232,13 @@ impl Reader {
             return Err(Damage::Checksum { block: 0 });
         }
         // The checksum comes first: a damaged version must not look like a file of another release.
-        let found = u16::from_le_bytes([v, w]);
-        if found != VERSION {
-            return Err(Damage::Version { found });
-        }
         if content != self.content as u8 {
             return Err(self.foreign());
+        }
+        let found = u16::from_le_bytes([v, w]);
+        let known = self.content.version();
+        if found != known {
+            return Err(Damage::Version { found, known });
         }
         self.begun = true;
         self.at += PRELUDE;
@@ -307,12 +324,23 @@ mod tests {
         assert_eq!(read(&swapped, 64), Err(Damage::Checksum { block: 0 }));
     }
 
+    include!("../../../../frozen/check.rs");
+
+    #[test]
+    fn the_container_of_a_snapshot_is_frozen() {
+        let mut out = Vec::new();
+        let mut writer = Writer::new(Content::Snapshot, &mut out);
+        writer.raw().extend_from_slice(b"block");
+        writer.end(&mut out);
+        assert_frozen("snapshot-container", &out);
+    }
+
     #[test]
     fn another_version_says_so() {
         let mut bytes = container(&[]);
         bytes[8] = 99;
         let sum = xxh3_64(&bytes[..12]) as u32;
         bytes[12..16].copy_from_slice(&sum.to_le_bytes());
-        assert_eq!(read(&bytes, 64), Err(Damage::Version { found: 99 }));
+        assert_eq!(read(&bytes, 64), Err(Damage::Version { found: 99, known: BACKUP_VERSION }));
     }
 }

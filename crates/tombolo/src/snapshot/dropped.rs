@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tombolo_core::{Dropped, Message};
 
-fn path(dir: &Path) -> PathBuf {
+pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("tables.dropped")
 }
 
 /// Reads the list. It is empty if no table was ever dropped.
-pub(super) fn read(dir: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unusable> {
+pub(super) fn read(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unusable> {
     let mut found = Vec::new();
-    let walked = walk(&path(dir), clusters, &mut |message| {
+    let walked = walk(file, clusters, &mut |message| {
         let Message::Dropped(dropped) = message else { return Err(Unusable::Order) };
         found = dropped;
         Ok(())

@@ -1,6 +1,7 @@
 //! The file of a snapshot: the recorded sync (rule 4) of one table, in a container.
 
 use super::container::{Content, Damage, Reader, Writer};
+use crate::model::start_error::StartError;
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 use std::fs::File;
@@ -41,6 +42,24 @@ pub(super) enum Unusable {
     OtherTable(String),
     #[error("its table cannot be created: {0}")]
     Declaration(tombolo_core::DeclareError),
+}
+
+impl Unusable {
+    /// Returns the error that ends the start, with the remedy.
+    pub(super) fn at(&self, file: &Path) -> StartError {
+        let remedy = match self {
+            Unusable::Io(_) => "Check the owner of the file, and the disk",
+            Unusable::Damage(Damage::Version { .. }) => "Start the release that wrote it",
+            Unusable::OtherCluster(_) => {
+                "Correct the name of the cluster, or give this node another data directory"
+            }
+            _ => {
+                "Move the file out of the data directory, and start again. Its content must then \
+                 come from the other nodes, or from a backup"
+            }
+        };
+        StartError::Unreadable { file: file.to_owned(), reason: format!("{self}. {remedy}") }
+    }
 }
 
 /// Returns the path of a table's snapshot. Characters that some file system refuses are replaced in

@@ -1,9 +1,10 @@
 //! Filling the tables of a starting node from the snapshots of its previous process.
 
-use super::file::{Checked, ENDING, Unusable, check, walk};
+use super::file::{Checked, ENDING, UNFINISHED, Unusable, check, walk};
 use super::{Keeper, TableSnapshot, dropped, names};
 use crate::clock::{moment, now, steady};
 use crate::engine::Engine;
+use crate::model::start_error::StartError;
 use crate::shared::SharedTable;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,25 +31,21 @@ impl Found {
 }
 
 impl Keeper {
-    /// Checks every snapshot from beginning to end. Renames those that cannot be used.
-    pub(crate) fn check(&self, clusters: &[String]) -> io::Result<Found> {
+    /// Checks every snapshot from beginning to end. Changes no file.
+    pub(crate) fn check(&self, clusters: &[String]) -> Result<Found, StartError> {
         let mut checked = Vec::new();
-        for path in names(&self.dir, ENDING)? {
-            match check(&path, clusters) {
-                Ok(found) => checked.push((path, found)),
-                Err(error) => self.set_aside(&path, &error),
-            }
+        for path in names(&self.dir, ENDING).map_err(|error| self.failed(error))? {
+            let found = check(&path, clusters).map_err(|error| error.at(&path))?;
+            checked.push((path, found));
         }
-        let dropped = dropped::read(&self.dir, clusters).unwrap_or_else(|error| {
-            let text = "the list of dropped tables cannot be read: they may come back";
-            tracing::error!(%error, "{text}");
-            Vec::new()
-        });
+        let list = dropped::path(&self.dir);
+        let dropped = dropped::read(&list, clusters).map_err(|error| error.at(&list))?;
         Ok(Found { dropped, checked })
     }
 
-    /// Creates the tables, and fills each from its snapshot.
-    pub(crate) fn load(&self, engine: &Arc<Engine>, found: Found) {
+    /// Creates the tables, and fills each from its snapshot. Changes no file unless all are loaded.
+    pub(crate) fn load(&self, engine: &Arc<Engine>, found: Found) -> Result<(), StartError> {
+        let mut useless = names(&self.dir, UNFINISHED).map_err(|error| self.failed(error))?;
         {
             let mut node = engine.node.lock();
             // The drops come first, so that the snapshots of dropped tables are refused below.
@@ -67,27 +64,17 @@ impl Keeper {
                 }
                 Err(Unusable::Declaration(DeclareError::Dropped(table))) => {
                     tracing::info!(table, "not restored: the table was dropped later");
-                    // If the file stays, the next start skips it again.
-                    let _ = std::fs::remove_file(&path);
+                    useless.push(path);
                 }
-                // Records that were read before the error stay, but `seen` does not cover them. So
-                // the first sync brings the rest.
-                Err(error) => self.set_aside(&path, &error),
+                Err(error) => return Err(error.at(&path)),
             }
         }
+        engine.keep_level_in(self.dir.clone()).map_err(|error| self.failed(error))?;
+        useless.iter().try_for_each(std::fs::remove_file).map_err(|error| self.failed(error))
     }
 
-    fn set_aside(&self, path: &Path, error: &Unusable) {
-        let mut aside = path.as_os_str().to_owned();
-        // Later starts do not read files with this ending.
-        aside.push(format!(".damaged-{}", now().0));
-        let put = match std::fs::rename(path, &aside) {
-            Ok(()) => format!("it was put aside as {}", Path::new(&aside).display()),
-            Err(error) => format!("it cannot be put aside: {error}"),
-        };
-        let text = format!("the snapshot {} cannot be used: {error}; {put}", path.display());
-        tracing::error!("{text}; the node starts with that table empty");
-        self.shown.lock().set_aside.push(text);
+    fn failed(&self, error: io::Error) -> StartError {
+        StartError::Snapshots { dir: self.dir.clone(), error }
     }
 }
 
@@ -109,7 +96,7 @@ fn load(
     };
     let mut complete = None;
     let walked = walk(path, &[header.cluster], &mut |message| {
-        // Out of memory: skip the rest. Returning an error would set aside an intact snapshot.
+        // Out of memory: skip the rest. Returning an error would blame an intact snapshot.
         if engine.gives_up() {
             return Ok(());
         }

@@ -14,7 +14,7 @@ pub(crate) use container::{Content, Reader, Writer};
 pub(crate) use file::{content, message};
 pub(crate) use load::Found;
 
-use crate::clock::{moment, now};
+use crate::clock::{moment, now, steady_moment};
 use crate::engine::Engine;
 use crate::shared::SharedTable;
 use file::{Header, Unfinished, path_of};
@@ -68,14 +68,10 @@ struct State {
 }
 
 impl Keeper {
-    /// Locks the directory for this node, and removes files that a crash left unfinished.
+    /// Locks the directory for this node.
     pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<Keeper> {
         file::create_private_dir(&dir)?;
         let lock = lock(&dir)?;
-        // The lock comes first: an earlier process of the node could still be writing its file.
-        for name in names(&dir, file::UNFINISHED)? {
-            std::fs::remove_file(name)?;
-        }
         let shown = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
         Ok(Keeper {
             dir,
@@ -162,7 +158,12 @@ impl Keeper {
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
         let is_due =
             |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict);
-        for table in engine.registry.all().into_iter().filter(is_due) {
+        let began = steady_moment();
+        let tables = engine.registry.all();
+        let takes_all = tables
+            .iter()
+            .all(|table| is_due(table) && (table.is_strict || table.peek(|it| it.is_whole())));
+        for table in tables.into_iter().filter(is_due) {
             let written = save_table(engine, &table, &self.dir, saved.get(&table.id));
             match written {
                 Ok(None) => {}
@@ -173,6 +174,9 @@ impl Keeper {
                 }
                 Err(error) => failed = Some(format!("table {:?}: {error}", table.name)),
             }
+        }
+        if takes_all && failed.is_none() {
+            self.shown.lock().saved_until = Some(began);
         }
         let before = std::mem::replace(&mut self.shown.lock().error, failed.clone());
         // A full disk fails at every interval. Only the first failure is logged.

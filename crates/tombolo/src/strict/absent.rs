@@ -3,6 +3,7 @@
 use crate::engine::Engine;
 use crate::mesh::link::Link;
 use crate::model::error::WriteError;
+use crate::model::start_error::StartError;
 use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,15 @@ use tombolo_status::StrictStatus;
 const ABSENT: &str = "this program has no strict tables; turn on the feature `strict` of `tombolo`";
 
 pub(crate) struct Strict;
+
+/// Refuses a data directory that has a log, which this build cannot read.
+pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
+    let file = dir.join("strict").join("identity");
+    if file.exists() {
+        return Err(StartError::Unreadable { file, reason: ABSENT.to_owned() });
+    }
+    Ok(())
+}
 
 pub(crate) fn start(engine: &Arc<Engine>, _: Option<std::path::PathBuf>) -> Arc<Strict> {
     let _ = engine.messages.set(Box::new(|link: &Link, message: &[u8]| {

@@ -7,8 +7,9 @@ use crate::clock::now;
 use crate::engine::Engine;
 use crate::memory::Account;
 use crate::mesh::link::Link;
+use crate::model::start_error::StartError;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +19,15 @@ use tombolo_raft::{Capture, Group, Host, Surroundings};
 
 /// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
 const LOST: u64 = 1 << 32;
+
+/// The folder of the group in the data directory.
+const FOLDER: &str = "strict";
+
+/// Checks that this release may open the group's files in the data directory `dir`.
+pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
+    let unreadable = |(file, reason)| Err(StartError::Unreadable { file, reason });
+    Group::unreadable_file(&dir.join(FOLDER)).map_or(Ok(()), unreadable)
+}
 
 /// Starts the strict tables of a node. `dir` is its data directory.
 pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
@@ -42,7 +52,7 @@ pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
     engine.runtime.spawn(async move {
         let _ends = running.ended.clone().drop_guard();
         let stop = running.engine.running.cancelled();
-        Arc::clone(&running.group).run(dir.map(|dir| dir.join("strict")), stop).await;
+        Arc::clone(&running.group).run(dir.map(|dir| dir.join(FOLDER)), stop).await;
     });
     let group = Arc::clone(&strict.group);
     let registry = Arc::clone(&engine.registry);
@@ -123,7 +133,7 @@ impl Host for Node {
             members.others().partition(|known| known.state == MemberState::Left);
         Surroundings {
             links: engine.mesh.links().iter().map(|it| (it.peer.name.clone(), it.number)).collect(),
-            expected: engine.expected.max(1 + staying.len()),
+            expected: engine.expected.least.max(1 + staying.len()),
             left: left.iter().map(|known| known.member.id.name.clone()).collect(),
             forgotten: members.forgotten().map(str::to_owned).collect(),
         }

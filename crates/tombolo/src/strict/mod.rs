@@ -11,5 +11,5 @@ mod rounds;
 mod saved;
 mod state;
 
-pub(crate) use host::start;
+pub(crate) use host::{check, start};
 pub(crate) use state::Strict;

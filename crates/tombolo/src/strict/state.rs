@@ -148,3 +148,27 @@ impl Strict {
         self.ended.cancelled().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    include!("../../../../frozen/check.rs");
+
+    #[test]
+    fn commands_and_messages_are_frozen() {
+        let begin = Command::Begin(Reign { id: 1, leader: 2 });
+        let round = Command::Round { reign: 1, declaration: b"table" };
+        assert_frozen("strict-commands", &encode(&[begin, round]));
+        let reply = |refusal| Message::Reply { number: 1, index: 2, refusal };
+        let messages = [
+            Message::Group,
+            Message::Request { reign: 1, table: 2, number: 3 },
+            reply(None),
+            reply(Some(Refusal::Again)),
+            reply(Some(Refusal::For(5))),
+        ];
+        assert_frozen("strict-messages", &encode(&messages));
+        assert_frozen("strict-refusals", format!("{REFUSALS:?}").as_bytes());
+    }
+}

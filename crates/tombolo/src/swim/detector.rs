@@ -89,8 +89,8 @@ impl Detector {
     /// Returns the time after which the system gives up a connection on which nothing is
     /// acknowledged.
     pub(crate) fn tcp_timeout(&self) -> Duration {
-        // A link that loses all packets is given up as silent before this time. So if the system
-        // gives up a connection first, only large packets are lost, and the log can say so.
+        // A link that loses all packets is usually given up as silent before this time. One that
+        // loses only large packets is never silent, and ends by this timeout.
         self.silence_timeout + LINGER
     }
 

@@ -87,3 +87,39 @@ async fn a_new_cluster_name_takes_two_passes_and_loses_nothing() {
     roll(&mut nodes, |node| node.cluster_name("new")).await;
     assert_eq!(nodes[0].status().cluster_names, ["new"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down() {
+    let mut nodes = filled(|node| node).await;
+    let knows = |node: &Node, count| {
+        let members = node.status().members;
+        let releases = members.iter().filter_map(|member| member.release.as_deref());
+        releases.filter(|release| *release == env!("CARGO_PKG_VERSION")).count() == count
+    };
+    until("all know each other's releases", || nodes.iter().all(|node| knows(node, 3))).await;
+    drop(nodes.pop());
+    let new = builder("n4").join([nodes[0].status().address]).start().await.unwrap();
+    until("the new node knows them, too", || knows(&new, 4)).await;
+    assert_eq!(new.status().level, *Node::PROTOCOLS.start());
+    assert_eq!(nodes[0].admin().finish_upgrade(), Ok(*Node::PROTOCOLS.end()));
+}
+
+#[tokio::test]
+async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("level");
+    let start = || builder("n1").data_dir(dir.path()).start();
+    start().await.unwrap().leave().await;
+    let (lowest, highest) = Node::PROTOCOLS.into_inner();
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{lowest}\n"));
+    for (level, remedy) in [
+        ((highest + 1).to_string(), "start that release"),
+        ((lowest - 1).to_string(), "tombolo upgrade finish"),
+        (String::new(), "from another node"),
+    ] {
+        std::fs::write(&file, &level).unwrap();
+        let error = start().await.unwrap_err().to_string();
+        assert!(error.contains(remedy), "{error}");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), level);
+    }
+}

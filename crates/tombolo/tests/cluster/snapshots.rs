@@ -184,24 +184,16 @@ async fn one_snapshot(dir: &Path, cluster: &str) -> PathBuf {
     files(&dir.join("n1"), ".snapshot").remove(0)
 }
 
-/// Starts a node after `damage` has changed its snapshot. The table is empty, and the file is
-/// renamed. Returns the error in the node's status.
+/// Starts a node after `damage` has changed its snapshot. The start fails, and the file stays.
+/// Returns the error.
 async fn damaged(cluster: &str, damage: impl FnOnce(&Path)) -> String {
     let dir = tempfile::tempdir().unwrap();
-    let file = one_snapshot(dir.path(), cluster).await;
-    damage(&file);
-    let node = kept_start("n1", dir.path(), &[]).await;
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
-    assert_eq!(content(&table), []);
-    let aside = files(&dir.path().join("n1"), ".damaged-");
-    assert_eq!(aside.len(), 1, "{aside:?}");
-    table.insert(b"k", b"after", None).unwrap();
-    let said = node.status().snapshots.unwrap().set_aside.join("\n");
-    assert!(said.contains(&aside[0].display().to_string()), "{said}");
-    node.leave().await;
-    let node = kept_start("n1", dir.path(), &[]).await;
-    assert_eq!(value(&node.raw_table("t").unwrap(), b"k").as_deref(), Some(&b"after"[..]));
-    said
+    damage(&one_snapshot(dir.path(), cluster).await);
+    let error = kept("n1", dir.path()).start().await.unwrap_err();
+    let StartError::Unreadable { file, reason } = error else { panic!("{error}") };
+    std::fs::remove_file(file).unwrap();
+    assert!(kept_start("n1", dir.path(), &[]).await.status().tables.is_empty());
+    reason
 }
 
 fn rewrite(change: impl FnOnce(&mut Vec<u8>)) -> impl FnOnce(&Path) {
@@ -213,7 +205,7 @@ fn rewrite(change: impl FnOnce(&mut Vec<u8>)) -> impl FnOnce(&Path) {
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_set_aside_and_the_table_starts_empty() {
+async fn a_node_does_not_start_until_a_damaged_snapshot_is_removed() {
     let flipped = damaged(
         "tombolo",
         rewrite(|bytes| {

@@ -116,7 +116,13 @@ impl<T: Tables> Node<T> {
     ///
     /// [`AdminError`]: the member is unknown, is this node, or is up.
     pub fn forget(&mut self, name: &str) -> Result<Vec<Effect>, AdminError> {
-        self.membership.forget(&mut self.cx, &mut self.replication, name)?;
+        let was_member = self.cx.members.knows_name(name);
+        match self.membership.forget(&mut self.cx, &mut self.replication, name) {
+            // A node that waits for its cluster may be waiting for a former member.
+            Err(AdminError::NoMember { .. }) if was_member && self.cx.join.is_pending() => {}
+            forgotten => forgotten?,
+        }
+        self.cx.join.give_up(name);
         Ok(self.cx.effects.take())
     }
 

@@ -26,7 +26,8 @@ pub struct LiveView {
 pub struct UserView {
     /// Name of the user.
     pub name: String,
-    /// The rights of the user, out of `read`, `write`, `operate` and `drill`.
+    /// The rights of the user, out of `read`, `set`, `delete`, `slowlog`, `write`, `operate` and
+    /// `drill`.
     pub rights: Vec<String>,
 }
 
@@ -37,6 +38,8 @@ pub struct LiveTable {
     /// the number of nodes.
     #[serde(flatten)]
     pub status: TableStatus,
+    /// Number of keys. A collection is one key, and so is each object of a bag.
+    pub keys: usize,
     /// Writes of all nodes that this node has taken in. Two events give the rate.
     pub changes: u64,
     /// Members whose table is not known to equal this node's.
@@ -52,7 +55,24 @@ pub struct Sample {
     pub changes: u64,
     /// Writes of this node that the slowest peer has not acknowledged.
     pub lag_ops: u64,
-    /// Staleness of this node's data relative to the linked members, in milliseconds. `None` if
-    /// unknown, for example during a sync.
-    pub age_ms: Option<u64>,
+    /// Bytes of memory that this node uses.
+    pub memory: u64,
+    /// Figures of the Redis clients. `None` if the node does not serve the Redis protocol.
+    pub clients: Option<ClientsSample>,
+}
+
+/// Figures of a node's Redis clients. The counts run from the start, or from `CONFIG RESETSTAT`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ClientsSample {
+    /// Clients that are connected now.
+    pub connected: u64,
+    /// Commands that were executed.
+    pub commands: u64,
+    /// Keys that commands have read, found or not.
+    pub reads: u64,
+    /// Error replies.
+    pub errors: u64,
+    /// Microseconds within which 99 % of the commands since the last sample were executed. `None`
+    /// without such commands.
+    pub p99_micros: Option<f64>,
 }

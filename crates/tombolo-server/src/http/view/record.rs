@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tombolo::raw::RawTable;
 use tombolo_data::Members;
 
-use crate::collections::{to_json, type_name};
+use crate::collections::{length, to_json, type_name};
 use crate::time::millis;
 
 /// `/api/v1/records`: one page of a search through a table.
@@ -35,7 +35,10 @@ pub struct RecordView {
     /// The exact bytes of the value.
     pub value_base64: String,
     /// Full size of the value in bytes. `value` and `value_base64` may hold only its beginning.
+    /// For a collection that is not shown whole, it is the approximate memory.
     pub bytes: usize,
+    /// Number of members, if the record is a collection.
+    pub members: Option<usize>,
     /// Time at which the record expires, in milliseconds since the Unix epoch.
     pub expires: Option<u64>,
     /// Redis type name if the record is a collection, and `json` in a typed table.
@@ -65,6 +68,7 @@ impl RecordView {
             value: table.show_value(value, most),
             value_base64: BASE64_STANDARD.encode(shown),
             bytes: value.len(),
+            members: None,
             expires: expires.map(millis),
             collection: table.is_typed().then(|| RecordView::JSON.to_owned()),
         }
@@ -81,7 +85,8 @@ impl RecordView {
         let expires = members.expires();
         let view = RecordView::new(table, key, key, json.as_bytes(), expires, json.len());
         let name = type_name(members.of()).to_owned();
-        // Count one byte for each omitted member, as a lower bound of the full size.
-        RecordView { bytes: view.bytes + left, collection: Some(name), ..view }
+        // Clients recognise a part of a value by a size that exceeds it.
+        let bytes = if left == 0 { view.bytes } else { members.bytes().max(view.bytes + left) };
+        RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view }
     }
 }

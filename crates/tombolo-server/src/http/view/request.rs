@@ -65,6 +65,17 @@ pub(in crate::http) struct SetQuery {
     pub(in crate::http) value: Option<String>,
     pub(in crate::http) value_base64: Option<String>,
     pub(in crate::http) ttl_ms: Option<u64>,
+    #[serde(default)]
+    pub(in crate::http) keep_ttl: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::http) struct MembersQuery {
+    pub(in crate::http) table: String,
+    pub(in crate::http) key: Option<String>,
+    pub(in crate::http) key_base64: Option<String>,
+    pub(in crate::http) cursor: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -355,7 +355,7 @@ mod tests {
             ("tombolo create a policy lww", "\"lww\" is not a policy: last_writer_wins, newest"),
             ("tombolo create a owner_down gone", "keep or hide"),
             ("tombolo create a merge never", "auto or hold"),
-            ("tombolo create a owner_down hide", "declare policy=newest"),
+            ("tombolo create a policy last_writer_wins owner_down hide", "declare policy=newest"),
             ("tombolo create a policy last_modified(per=/id)", "only kind=bag has"),
             ("tombolo create a kind", "syntax error at 'kind'"),
             ("tombolo create a foo bar", "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS"),

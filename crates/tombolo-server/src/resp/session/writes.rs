@@ -186,7 +186,7 @@ impl Writes {
             let left = deadline.saturating_duration_since(Instant::now());
             has_all &= latest.table.acknowledged(latest.receipt, settings.ack, left).await.is_ok();
         }
-        settings.ack_latencies.add(began.elapsed());
+        settings.activity.acknowledged.add(began.elapsed());
         let refused =
             if has_all { Vec::new() } else { self.refuse_unacknowledged(settings, reply).await };
         self.pending.clear();

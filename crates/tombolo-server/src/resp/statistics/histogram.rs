@@ -43,6 +43,28 @@ impl Histogram {
         self.0.iter().for_each(|count| count.store(0, Relaxed));
     }
 
+    /// Adds the calls of `other`.
+    pub(super) fn merge(&self, other: &Histogram) {
+        for (sum, count) in self.0.iter().zip(&other.0) {
+            sum.fetch_add(count.load(Relaxed), Relaxed);
+        }
+    }
+
+    /// Returns each power of two as a limit in nanoseconds, with the number of calls below it.
+    pub(crate) fn cumulated(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.0.chunks(PARTS as usize).zip(FIRST + 1..).scan(0, |seen, (parts, power)| {
+            *seen += parts.iter().map(|count| count.load(Relaxed)).sum::<u64>();
+            Some((1 << power, *seen))
+        })
+    }
+
+    /// Returns the calls that were added since `earlier` was taken.
+    pub(crate) fn since(&self, earlier: &Histogram) -> Histogram {
+        let added =
+            |at: usize| self.0[at].load(Relaxed).saturating_sub(earlier.0[at].load(Relaxed));
+        Histogram(std::array::from_fn(|at| AtomicU64::new(added(at))))
+    }
+
     /// Duration in microseconds within which this share of the calls ended.
     pub(crate) fn percentile(&self, share: f64) -> f64 {
         let counts: Vec<u64> = self.0.iter().map(|count| count.load(Relaxed)).collect();
@@ -83,6 +105,16 @@ mod tests {
         }
         assert_eq!(bucket(0), 0);
         bucket(u64::MAX);
+    }
+
+    #[test]
+    fn earlier_calls_do_not_count_for_a_period() {
+        let earlier = Histogram::default();
+        earlier.add(1_000_000, 500);
+        let now = Histogram::default();
+        now.merge(&earlier);
+        now.add(6_000, 1);
+        assert_eq!(now.since(&earlier).percentile(0.99), 6.144);
     }
 
     #[test]

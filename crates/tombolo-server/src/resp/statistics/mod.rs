@@ -108,6 +108,17 @@ impl Statistics {
         named.filter(was_used).map(|(spec, figures)| (spec.name, figures))
     }
 
+    /// Returns the durations of all commands together, and their sum in nanoseconds.
+    pub(crate) fn durations(&self) -> (Histogram, u64) {
+        let all = Histogram::default();
+        let mut nanos = 0;
+        for figures in &self.commands {
+            figures.durations.get().into_iter().for_each(|durations| all.merge(durations));
+            nanos += figures.nanos.load(Relaxed);
+        }
+        (all, nanos)
+    }
+
     pub(crate) fn reset(&self) {
         lock(&self.errors).clear();
         for figures in &self.commands {

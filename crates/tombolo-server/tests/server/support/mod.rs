@@ -81,8 +81,9 @@ impl Server {
                 tell.send((ports, node.clone())).unwrap();
                 let refusals = settings.refusals.clone();
                 let access = http::Access { refusals, ..http::Access::default() };
+                let activity = settings.activity.clone();
                 let settings_of_http =
-                    http::Settings { access, drills, ..http::Settings::default() };
+                    http::Settings { access, drills, activity, ..http::Settings::default() };
                 let web = http::run(web, node.clone(), settings_of_http, token.clone());
                 let redis = resp::run(listener, sentinel, node.clone(), settings, token);
                 let (web, redis) = tokio::join!(web, redis);

@@ -20,8 +20,8 @@ fn not_tombolo() {
 fn another_protocol() {
     says(
         Refusal::Protocol { ours: 1, theirs: 2 },
-        "the protocol versions differ: the refusing node speaks 1, the refused node 2; run \
-         releases of Tombolo with the same protocol on both",
+        "the protocol versions differ: the refusing node speaks 1, the refused node 2; upgrade \
+         the node with the lower one, release by release, with `tombolo upgrade finish` after each",
     );
 }
 

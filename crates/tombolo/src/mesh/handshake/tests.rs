@@ -17,6 +17,7 @@ fn clock() -> Millis {
 
 fn local(name: &str) -> Local {
     Local {
+        level: Arc::new(hello::PROTOCOL.into()),
         id: NodeId { name: name.to_owned(), started: 7 },
         clusters: vec!["prod".to_owned()],
         address: format!("{name}.example:7381"),
@@ -349,7 +350,7 @@ async fn a_node_without_checksums_is_told_that_its_version_differs() {
         &mut bytes,
         &Handshake::Hello(Hello { protocol: 3, ..hello_of(&local("a")) }),
     );
-    let refusal = Refusal::Protocol { ours: hello::PROTOCOL, theirs: 3 };
+    let refusal = Refusal::Protocol { ours: hello::OLDEST_PROTOCOL, theirs: 3 };
     assert_eq!(refused(accept_after(&bytes).await), refusal);
 
     // In the other direction, the refusal by a node without checksums is understood.

@@ -59,6 +59,15 @@ pub enum StartError {
         /// The error of the operating system.
         error: io::Error,
     },
+    /// A file in the data directory is damaged, or is of another release or cluster. Starting
+    /// without it could lose its data.
+    #[error("cannot use {}, and changed no file: {reason}", file.display())]
+    Unreadable {
+        /// The first file that cannot be used.
+        file: PathBuf,
+        /// The cause, and the remedy.
+        reason: String,
+    },
     /// The timeouts of the failure detector are out of range, or inconsistent with each other.
     #[error(
         "ping_interval, silence_timeout and suspicion_timeout must lie between 50 ms and 1 h, and \

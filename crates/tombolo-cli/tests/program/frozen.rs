@@ -1,0 +1,252 @@
+//! The data directories and backups in `frozen/`, which earlier builds have written.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::process::Signal;
+use serde_json::json;
+use tempfile::TempDir;
+use tombolo_cli::client::{Api, Client};
+
+use crate::common::{Node, PATIENCE, tombolo, wait_until};
+
+/// The tables of a sample that hold keys of every type, with their declarations.
+const DATABASES: [&str; 3] = [
+    "eventual POLICY newest",
+    "ordered POLICY newest CONSISTENCY ordered MAX_MEMORY 99000000 EVICT volatile-ttl INDEX 7",
+    "strict POLICY newest CONSISTENCY strict",
+];
+
+/// The tables of a sample that hold one string. They have all other kinds, policies and options.
+const TABLES: [&str; 9] = [
+    "lww POLICY last_writer_wins KIND ordered_set TTL 3000000000000",
+    "bag KIND bag",
+    "fragments FRAGMENTS 4",
+    "siblings POLICY merge_only MERGE hold",
+    "version POLICY last_version(/v) OWNER_DOWN hide",
+    "modified POLICY last_modified",
+    "resolve POLICY resolve(mine)",
+    "ignore POLICY ignore",
+    "yield POLICY yield_island",
+];
+
+/// Commands that write every type. The expiries are in the year 2200.
+const WRITES: &str = "SET string v; SET expiring v PXAT 7258118400000; SET deleted v; DEL deleted; \
+    SET renewed v; PEXPIREAT renewed 7258118400001; INCRBY counter 5; DECR counter; \
+    INCRBYFLOAT float 0.5; HSET hash a 1 b 2 c 3; HINCRBY hash a 4; HDEL hash c; \
+    HPEXPIREAT hash 7258118400002 FIELDS 1 b; SADD set old; DEL set; SADD set a; \
+    PEXPIREAT set 7258118400003; ZADD sorted 1.5 a -2 b; ZINCRBY sorted 1 a; RPUSH list b d; \
+    LPUSH list a; LINSERT list BEFORE d c; PFADD unique a b c; SETBIT bits 9 1; \
+    GEOADD places 13.4 52.5 a; XADD stream 1-1 f 1; XADD stream 2-1 f 2; XADD stream 3-1 f 3; \
+    XADD stream 4-1 f 4; XADD stream 5-1 f 5; XGROUP CREATE stream g 0; \
+    XREADGROUP GROUP g c COUNT 3 STREAMS stream >; XACK stream g 1-1; XTRIM stream MINID 2; \
+    XDEL stream 4-1";
+
+const READS: &str = "DBSIZE; MGET string expiring deleted renewed counter float; \
+    PEXPIRETIME expiring; PEXPIRETIME renewed; HMGET hash a b c; HPEXPIRETIME hash FIELDS 2 a b; \
+    SMEMBERS set; PEXPIRETIME set; ZRANGE sorted 0 -1 WITHSCORES; LRANGE list 0 -1; \
+    PFCOUNT unique; BITPOS bits 1; GEOHASH places a; XRANGE stream - +; XPENDING stream g; \
+    XREADGROUP GROUP g c STREAMS stream >";
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../frozen")
+}
+
+/// Returns the folders `KIND-VERSION`, by their versions.
+fn folders(kind: &str) -> BTreeMap<u16, PathBuf> {
+    let entries = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap());
+    let versioned = entries.filter_map(|entry| {
+        let name = entry.file_name().into_string().ok()?;
+        Some((name.strip_prefix(kind)?.strip_prefix('-')?.parse().ok()?, entry.path()))
+    });
+    versioned.collect()
+}
+
+/// Returns true if `frozen/add` is filling this folder.
+fn is_new(folder: &Path) -> bool {
+    let new = std::env::var("FREEZE").unwrap_or_default();
+    new.split(' ').any(|name| !name.is_empty() && folder.ends_with(name))
+}
+
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+}
+
+fn start(dir: &Path) -> Node {
+    Node::start("n1", &["--data-dir", dir.to_str().unwrap()])
+}
+
+/// Executes commands on one connection. Returns a line for each, with its reply.
+fn ask<'a>(node: &Node, commands: impl IntoIterator<Item = &'a str>) -> String {
+    let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
+    let lines = commands.into_iter().map(|command| {
+        let reply = client.call(&command.split(' ').collect::<Vec<_>>()).unwrap();
+        assert_eq!(reply.error(), None, "{command:.99}");
+        format!("{command} => {reply:?}\n")
+    });
+    lines.collect()
+}
+
+fn name(table: &str) -> &str {
+    table.split(' ').next().unwrap()
+}
+
+/// Lists the tables, and says which have the record of those in [`TABLES`].
+fn declarations(node: &Node) -> String {
+    let tables = node.status().unwrap().tables.into_iter();
+    let lines = tables.filter(|table| !table.name.starts_with("tombolo:")).map(|table| {
+        let records = node.request("GET", &format!("/api/v1/records?table={}", table.name)).body;
+        let record = if records.contains("frozen") { ", with its record" } else { "" };
+        format!("{} {}{record}\n", table.name, table.declaration)
+    });
+    let mut lines: Vec<String> = lines.collect();
+    lines.sort();
+    lines.concat()
+}
+
+/// Starts a node with all tables and keys. Its log has a snapshot, and entries after that.
+fn sample(dir: &Path) -> Node {
+    let node = start(dir);
+    node.wait_until_ready();
+    let run = |commands: &str| ask(&node, commands.split("; "));
+    run("TOMBOLO CREATE fragments; TOMBOLO DROP fragments");
+    for table in DATABASES {
+        run(&format!("TOMBOLO CREATE {table}; SELECT {}; {WRITES}", name(table)));
+    }
+    for table in TABLES {
+        run(&format!("TOMBOLO CREATE {table}"));
+        let record = json!({ "table": name(table), "key": "k", "value": r#"{"v":"frozen"}"# });
+        Api::new(&node.http()).post("records/set", &record).unwrap();
+    }
+    run("TOMBOLO ALTER siblings MERGE auto; TOMBOLO ALTER siblings MERGE hold");
+    succeed(tombolo().args(["create", "typed", "--encoding=typed", "--http", &node.http()]));
+    let large = format!("SELECT strict; SET large {}; DEL large", "x".repeat(1 << 20));
+    wait_until("a snapshot of the log", || {
+        run(&large);
+        contents(dir).keys().any(|file| file.ends_with("snapshot"))
+    });
+    run(&format!("TOMBOLO CREATE late POLICY newest CONSISTENCY strict; SELECT late; {WRITES}"));
+    node
+}
+
+/// Writes down what a node shows of a sample. `more` are further commands for each database.
+fn record(node: &Node, folder: &Path, more: &str) {
+    let databases = DATABASES.into_iter().chain(["late"]);
+    let databases = databases.map(|table| format!("SELECT {}; {more}{READS}", name(table)));
+
+    let commands = databases.chain(["SELECT 7; DBSIZE".into()]).collect::<Vec<_>>();
+    let replies = ask(node, commands.iter().flat_map(|commands| commands.split("; ")));
+    fs::write(folder.join("replies.txt"), replies).unwrap();
+    fs::write(folder.join("tables.txt"), declarations(node)).unwrap();
+}
+
+fn compare(node: &Node, folder: &Path) {
+    let replies = fs::read_to_string(folder.join("replies.txt")).unwrap();
+    let now = ask(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
+    now.lines().zip(replies.lines()).for_each(|(now, then)| assert_eq!(now, then, "{folder:?}"));
+    assert_eq!(declarations(node), fs::read_to_string(folder.join("tables.txt")).unwrap());
+}
+
+fn unpack(folder: &Path) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    succeed(Command::new("tar").arg("-xzf").arg(folder.join("data.tar.gz")).current_dir(&dir));
+    dir
+}
+
+#[test]
+fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
+    let folders = folders("protocol");
+    assert_eq!(folders.keys().last(), Some(tombolo::Node::PROTOCOLS.end()), "run frozen/add");
+    for version in tombolo::Node::PROTOCOLS {
+        let folder = &folders[&version];
+        if is_new(folder) {
+            let dir = tempfile::tempdir().unwrap();
+            let mut node = sample(dir.path());
+            node.process.signal(Signal::TERM);
+            assert!(node.process.wait().success());
+            let archive = folder.join("data.tar.gz");
+            succeed(Command::new("tar").arg("-czf").arg(archive).arg(".").current_dir(&dir));
+            let node = start(dir.path());
+            node.wait_until_ready();
+            record(&node, folder, "GET string; TOMBOLO FINGERPRINT; SCAN 0 COUNT 100; ");
+        }
+        let dir = unpack(folder);
+        let node = start(dir.path());
+        node.wait_until_ready();
+        compare(&node, folder);
+    }
+}
+
+#[test]
+fn all_frozen_backups_are_restored() {
+    let folders = folders("backup");
+    let backup = |node: &Node, verb, file: &Path| {
+        succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
+    };
+    assert!(!folders.is_empty());
+    for folder in folders.values() {
+        let file = folder.join("tables.backup");
+        if is_new(folder) {
+            let dir = tempfile::tempdir().unwrap();
+            let node = sample(dir.path());
+            backup(&node, "backup", &file);
+            record(&node, folder, "");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let node = start(dir.path());
+        node.wait_until_ready();
+        backup(&node, "restore", &file);
+        compare(&node, folder);
+        let fresh = dir.path().join("fresh.backup");
+        backup(&node, "backup", &fresh);
+        let newest = folders.keys().last().unwrap();
+        assert_eq!(fs::read(fresh).unwrap()[8..10], newest.to_le_bytes(), "run frozen/add");
+    }
+}
+
+/// Returns all files below a directory, with their bytes.
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            files.extend(contents(&path));
+        } else if let Ok(bytes) = fs::read(&path) {
+            files.insert(path, bytes);
+        }
+    }
+    files
+}
+
+#[test]
+fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
+    let dir = unpack(&folders("protocol")[tombolo::Node::PROTOCOLS.end()]);
+    fs::write(dir.path().join("unfinished.snapshot.tmp"), "half").unwrap();
+    let sound = contents(dir.path());
+    // Each later file has only a beginning of version 99, and a right checksum.
+    let snapshot = b"TOMBOLO\nc\0\x01\0\xd1\x55\x19\xbd";
+    let group = b"tombolo any of its files 99\n\x3e\x15\xd6\xa0\x11\xde\x56\x88";
+    let release = "Start the release that wrote it";
+    let cases: [(&str, &[u8], &str); 7] = [
+        (".snapshot", b"TOMBOLO\nbroken", "Move the file out"),
+        ("/tables.dropped", b"", "Move the file out"),
+        (".snapshot", snapshot, release),
+        ("/identity", group, release),
+        ("/log", group, release),
+        ("/snapshot", group, release),
+        ("/level", b"99\n", "release"),
+    ];
+    for (ending, bytes, remedy) in cases {
+        let (file, before) =
+            sound.iter().rfind(|(file, _)| file.to_string_lossy().ends_with(ending)).unwrap();
+        fs::write(file, bytes).unwrap();
+        let found = contents(dir.path());
+        let mut node = start(dir.path());
+        assert_eq!(node.process.wait().code(), Some(1), "{ending}");
+        assert!(node.process.output().contains(remedy), "{ending}");
+        assert!(contents(dir.path()) == found, "{ending}");
+        fs::write(file, before).unwrap();
+    }
+}

@@ -1,0 +1,65 @@
+//! The versions of the group's files. Each begins with a line that names its version, and ends with
+//! the XXH3 of all bytes before. Later versions must keep both, or they are taken for damage.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::path::Path;
+use xxhash_rust::xxh3::Xxh3;
+
+pub(crate) const IDENTITY: &[u8] = b"tombolo identity 1\n";
+pub(crate) const LOG: &[u8] = b"tombolo log 1\n";
+pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 1\n";
+
+/// Returns the reason why a node must not start with a file that should begin with `known`.
+pub(crate) fn obstacle(file: &Path, known: &[u8]) -> Option<String> {
+    match is_of_another_version(file, known) {
+        Ok(true) => Some(format!(
+            "it is of another version, not {}. Start the release that wrote it",
+            known.trim_ascii_end().escape_ascii()
+        )),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Some(format!("it cannot be read: {error}. Check the owner of the file"))
+        }
+        // A damaged file or a failing disk only ends the node's voting.
+        Ok(false) | Err(_) => None,
+    }
+}
+
+fn is_of_another_version(path: &Path, known: &[u8]) -> io::Result<bool> {
+    let mut file = File::open(path)?;
+    let mut first = vec![0; known.len()];
+    file.read_exact(&mut first)?;
+    if first == known {
+        return Ok(false);
+    }
+    file.rewind()?;
+    let mut body = BufReader::new((&file).take(file.metadata()?.len().saturating_sub(8)));
+    let mut hash = Xxh3::new();
+    while let piece @ [_, ..] = body.fill_buf()? {
+        hash.update(piece);
+        let count = piece.len();
+        body.consume(count);
+    }
+    let mut checksum = [0; 8];
+    (&file).read_exact(&mut checksum)?;
+    Ok(hash.digest().to_le_bytes() == checksum)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use xxhash_rust::xxh3::xxh3_64;
+
+    #[test]
+    fn another_version_is_an_obstacle_and_a_damaged_version_is_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("log");
+        let look = |body: &[u8], summed: &[u8]| {
+            std::fs::write(&file, [body, &xxh3_64(summed).to_le_bytes()].concat()).unwrap();
+            obstacle(&file, LOG)
+        };
+        assert_eq!(look(LOG, LOG), None);
+        assert_eq!(look(b"tombolo log 2\n", LOG), None);
+        assert!(look(b"tombolo log 2\n", b"tombolo log 2\n").is_some());
+    }
+}

@@ -1,0 +1,97 @@
+//! The members of one collection, in pages.
+
+use axum::http::StatusCode;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::Serialize;
+use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
+
+use super::given::required;
+use super::params::Call;
+use super::response::{self, Answer, ApiError, bad};
+use super::view::MembersQuery;
+use crate::collections::{length, members};
+use crate::operate;
+
+/// Number of members on a page.
+const PAGE: usize = 50;
+/// Number of leading bytes that are shown of a name or a value.
+const BEGINNING: usize = 1_000;
+/// Number of names and values that are shown of an entry of a stream.
+const FIELDS: usize = 64;
+
+#[derive(Serialize)]
+struct Page {
+    columns: &'static [&'static str],
+    rows: Vec<Vec<Cell>>,
+    members: usize,
+    next: Option<String>,
+}
+
+/// The beginning of a name or a value, with its whole size.
+#[derive(Serialize)]
+struct Cell {
+    text: String,
+    base64: String,
+    bytes: usize,
+}
+
+fn cell(whole: impl AsRef<[u8]>) -> Cell {
+    let whole = whole.as_ref();
+    let shown = &whole[..whole.len().min(BEGINNING)];
+    let text = String::from_utf8_lossy(shown).into_owned();
+    Cell { text, base64: BASE64_STANDARD.encode(shown), bytes: whole.len() }
+}
+
+pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
+    let key = required(query.key, query.key_base64, "key")?;
+    let (_, key) = caller.locate(&query.table, key)?;
+    let table = operate::filled_table(caller.node(), &query.table)?;
+    operate::pass_barrier(&table).await?;
+    let Some(members) = members(&table, &key) else {
+        let error = format!("table {:?} has no collection under this key now", query.table);
+        return Err(ApiError::new(StatusCode::NOT_FOUND, error));
+    };
+    caller.check_members(table.name(), &key, members.of())?;
+    let cursor = query.cursor.as_deref();
+    let page = match members.of() {
+        CollectionType::Stream => of_stream(&members.into(), cursor),
+        _ => by_rank(&members, cursor),
+    };
+    Ok(response::ok(&page.ok_or_else(|| bad("the cursor is not one of this collection"))?))
+}
+
+/// Returns the page that begins at the rank `cursor`, or `None` if that is no number.
+fn by_rank(members: &Members, cursor: Option<&str>) -> Option<Page> {
+    let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
+    let end = members.ranks().min(first + PAGE);
+    let row = |(member, rank): (Member<'_>, usize)| match members.of() {
+        CollectionType::List => vec![cell(rank.to_string()), cell(member.value())],
+        CollectionType::Set => vec![cell(member.name())],
+        CollectionType::SortedSet => vec![cell(member.name()), cell(member.score().to_string())],
+        _ => vec![cell(member.name()), cell(member.value())],
+    };
+    let columns: &[&str] = match members.of() {
+        CollectionType::List => &["index", "element"],
+        CollectionType::Set => &["member"],
+        CollectionType::SortedSet => &["member", "score"],
+        _ => &["field", "value"],
+    };
+    let ranked = members.range(first..end).zip(first..);
+    let rows = ranked.filter(|(member, _)| members.shows(*member)).map(row).collect();
+    let next = (end < members.ranks()).then(|| end.to_string());
+    Some(Page { columns, rows, members: length(members), next })
+}
+
+/// Returns the page that begins at the id `cursor`, or `None` if that is no id.
+fn of_stream(stream: &Stream, cursor: Option<&str>) -> Option<Page> {
+    let (ms, seq) = cursor.unwrap_or("0-0").split_once('-')?;
+    let first = StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? };
+    let mut entries = stream.range(first..=StreamId::MAX);
+    let row = |entry: StreamEntry<'_>| {
+        let fields = entry.fields().take(FIELDS).map(cell);
+        [cell(entry.id.to_string())].into_iter().chain(fields).collect::<Vec<_>>()
+    };
+    let rows = entries.by_ref().take(PAGE).map(row).collect();
+    let next = entries.next().map(|entry| entry.id.to_string());
+    Some(Page { columns: &["id", "fields"], rows, members: stream.len(), next })
+}

@@ -1,0 +1,33 @@
+//! The latest slow commands of this node's Redis clients.
+
+use axum::extract::Extension;
+use axum::response::Response;
+use serde::Serialize;
+
+use super::response;
+use super::rights::Caller;
+use crate::resp::statistics::Entry;
+
+/// Maximum number of commands in an answer.
+const MOST: usize = 128;
+
+#[derive(Serialize)]
+struct SlowCommand {
+    id: u64,
+    at: u64,
+    micros: u64,
+    words: Vec<String>,
+    address: String,
+    client: String,
+}
+
+/// Lists the entries of SLOWLOG, the newest first.
+pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
+    let server = caller.state.settings.activity.server();
+    let entries = server.map(|server| server.statistics.slow_log.latest(MOST)).unwrap_or_default();
+    let shown = |Entry { number, at, micros, words, address, client }: Entry| {
+        let words = words.0.iter().map(|word| String::from_utf8_lossy(word).into()).collect();
+        SlowCommand { id: number, at: at * 1_000, micros, words, address, client }
+    };
+    response::field("commands", entries.into_iter().map(shown).collect::<Vec<_>>())
+}
