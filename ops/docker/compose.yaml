@@ -1,10 +1,15 @@
 # Three nodes: docker compose -f ops/docker/compose.yaml up
 # Redis clients: 7379, 7389 and 7399. Dashboards: http://localhost:7380, 7390 and 7400.
+# The user is `default`, and the password `tombolo` unless TOMBOLO_PASSWORD is set.
+# Each node keeps its data in a volume, until `docker compose down --volumes`.
+name: tombolo
+
 x-node: &node
   image: tombolo
   build:
     context: ../..
     dockerfile: ops/docker/Dockerfile
+  restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:
     test: ["CMD", "/tombolo", "join-progress", "--once"]
@@ -14,9 +19,6 @@ x-settings: &settings
   TOMBOLO_JOIN: node-1:7381,node-2:7381,node-3:7381
   TOMBOLO_EXPECT: "3"
   TOMBOLO_LISTEN: 0.0.0.0:7381
-  TOMBOLO_RESP: 0.0.0.0:7379
-  TOMBOLO_HTTP: 0.0.0.0:7380
-  TOMBOLO_DATA_DIR: /data
   # Change both before others can reach these ports.
   TOMBOLO_SECRET: ${TOMBOLO_SECRET:-only for trying out}
   TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-tombolo}

@@ -1,11 +1,21 @@
-# Three nodes. Build the image first (ops/docker/Dockerfile), push it to a registry that the cluster
-# reaches, and write its name below at `image`. Then create the secret:
+# Three nodes on three machines, for Kubernetes 1.30 or later. Made from the chart in ops/helm by
+# ops/kubernetes/render. The cluster must be able to pull `image` below. Then:
 #
 #   kubectl create secret generic tombolo --from-literal=secret="$(openssl rand -hex 32)" \
 #       --from-literal=password="$(openssl rand -hex 16)"
 #   kubectl apply -f tombolo.yaml
 #
 # Redis clients connect to tombolo:7379, browsers to tombolo:7380.
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: tombolo
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: tombolo}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,15 +41,6 @@ spec:
   ports:
     - {name: cluster, port: 7381}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: tombolo
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: tombolo}
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -47,8 +48,10 @@ metadata:
 spec:
   serviceName: tombolo-nodes
   replicas: 3
-  # All start together: none is ready before the others are there.
+  # All start together: none is ready before the others are there. An update still replaces one
+  # pod at a time, and waits until that is ready.
   podManagementPolicy: Parallel
+  minReadySeconds: 5
   selector:
     matchLabels: {app: tombolo}
   template:
@@ -57,8 +60,11 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "7380"
+        prometheus.io/scheme: http
     spec:
       terminationGracePeriodSeconds: 40
+      automountServiceAccountToken: false
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 7381
@@ -66,16 +72,15 @@ spec:
         fsGroup: 7381
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {app: tombolo}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: tombolo}
       containers:
         - name: tombolo
-          image: tombolo
-          args: [serve]
+          image: tombolo:0.2.0
           ports:
             - {name: redis, containerPort: 7379}
             - {name: http, containerPort: 7380}
@@ -88,8 +93,7 @@ spec:
             - {name: TOMBOLO_EXPECT, value: "3"}
             - {name: TOMBOLO_LISTEN, value: "0.0.0.0:7381"}
             - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).tombolo-nodes:7381"}
-            - {name: TOMBOLO_RESP, value: "0.0.0.0:7379"}
-            - {name: TOMBOLO_HTTP, value: "0.0.0.0:7380"}
+            # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET
               valueFrom: {secretKeyRef: {name: tombolo, key: secret}}
@@ -97,21 +101,29 @@ spec:
               valueFrom: {secretKeyRef: {name: tombolo, key: password}}
           volumeMounts:
             - {name: data, mountPath: /data}
+          # The node answers once it has loaded its files, which may take 15 minutes.
+          startupProbe:
+            httpGet: {path: /health, port: http, scheme: HTTP}
+            periodSeconds: 2
+            failureThreshold: 450
           readinessProbe:
-            httpGet: {path: /ready, port: http}
+            httpGet: {path: /ready, port: http, scheme: HTTP}
             periodSeconds: 2
           livenessProbe:
-            httpGet: {path: /health, port: http}
+            httpGet: {path: /health, port: http, scheme: HTTP}
             periodSeconds: 10
+            timeoutSeconds: 5
             failureThreshold: 6
           lifecycle:
             preStop:
               # Clients are sent elsewhere before the node stops answering them.
               sleep: {seconds: 5}
           resources:
-            requests: {cpu: 250m, memory: 256Mi}
-            # Every node holds all data.
-            limits: {memory: 1Gi}
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,0 +1,122 @@
+{{- $name := .Release.Name }}
+{{- $secret := .Values.secretName | default $name }}
+{{- $scheme := empty .Values.tlsSecretName | ternary "HTTP" "HTTPS" -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+spec:
+  serviceName: {{ $name }}-nodes
+  replicas: {{ .Values.replicas }}
+  # All start together: none is ready before the others are there. An update still replaces one
+  # pod at a time, and waits until that is ready.
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels: {app: {{ $name }}}
+  template:
+    metadata:
+      labels: {app: {{ $name }}}
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "7380"
+        prometheus.io/scheme: {{ lower $scheme }}
+    spec:
+      terminationGracePeriodSeconds: 40
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7381
+        runAsGroup: 7381
+        fsGroup: 7381
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app: {{ $name }}}
+          {{- else if eq .Values.antiAffinity "preferred" }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: {{ $name }}}
+          {{- else }}
+          {{- fail "antiAffinity must be `required` or `preferred`" }}
+          {{- end }}
+      containers:
+        - name: tombolo
+          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.Version }}
+          ports:
+            - {name: redis, containerPort: 7379}
+            - {name: http, containerPort: 7380}
+            - {name: cluster, containerPort: 7381}
+          env:
+            - name: TOMBOLO_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: TOMBOLO_DISCOVERY, value: "dns:{{ $name }}-nodes:7381"}
+            # The number of replicas.
+            - {name: TOMBOLO_EXPECT, value: "{{ .Values.replicas }}"}
+            - {name: TOMBOLO_LISTEN, value: "0.0.0.0:7381"}
+            - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).{{ $name }}-nodes:7381"}
+            # The root of the volume belongs to root.
+            - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
+            - name: TOMBOLO_SECRET
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: secret}}
+            - name: TOMBOLO_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ $secret }}, key: password}}
+            {{- if .Values.tlsSecretName }}
+            - {name: TOMBOLO_TLS_CERT, value: /tls/tls.crt}
+            - {name: TOMBOLO_TLS_KEY, value: /tls/tls.key}
+            {{- end }}
+            {{- range $key, $value := .Values.settings }}
+            - {name: TOMBOLO_{{ $key | upper | replace "-" "_" }}, value: {{ quote $value }}}
+            {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            {{- if .Values.tlsSecretName }}
+            - {name: tls, mountPath: /tls, readOnly: true}
+            {{- end }}
+          # The node answers once it has loaded its files, which may take 15 minutes.
+          startupProbe:
+            httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            failureThreshold: 450
+          readinessProbe:
+            httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 2
+          livenessProbe:
+            httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          lifecycle:
+            preStop:
+              # Clients are sent elsewhere before the node stops answering them.
+              sleep: {seconds: 5}
+          resources:
+            {{- toYaml .Values.resources | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+      {{- with .Values.tlsSecretName }}
+      volumes:
+        - name: tls
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+      {{- end }}
+  # For snapshots and the log of strict tables.
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}

@@ -1,0 +1,24 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {app: {{ .Release.Name }}}
+spec:
+  selector: {app: {{ .Release.Name }}}
+  ports:
+    - {name: redis, port: 7379}
+    - {name: http, port: 7380}
+---
+# The DNS name by which the nodes find each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-nodes
+  labels: {app: {{ .Release.Name }}}
+spec:
+  clusterIP: None
+  # A node is ready only once it has found the others.
+  publishNotReadyAddresses: true
+  selector: {app: {{ .Release.Name }}}
+  ports:
+    - {name: cluster, port: 7381}

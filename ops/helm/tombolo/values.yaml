@@ -1,0 +1,30 @@
+image:
+  repository: tombolo
+  # Empty for the version of the chart.
+  tag: ""
+
+replicas: 3
+
+# A Secret with the keys `secret` (between nodes) and `password` (of clients), which you create.
+# Empty for the name of the release.
+secretName: ""
+
+# A Secret of the type kubernetes.io/tls. With it, clients must use TLS.
+tlsSecretName: ""
+
+# `required` puts every node on a machine of its own. `preferred` allows fewer machines than nodes.
+antiAffinity: required
+
+# The volume of each node, for snapshots and the log of strict tables.
+storage:
+  size: 4Gi
+  # Empty for the default class.
+  className: ""
+
+resources:
+  requests: {cpu: 250m, memory: 1Gi}
+  # Every node holds all data, and refuses to grow beyond 70% of this.
+  limits: {memory: 1Gi}
+
+# Further settings of `tombolo serve`, as texts, such as `consistency: strict`.
+settings: {}
