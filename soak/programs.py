@@ -69,7 +69,7 @@ def redis_cli(server, *words):
 
 
 class Nodes:
-    """Three nodes behind the HAProxy of docs/programs.md."""
+    """Three nodes behind the HAProxy of docs/failover.md."""
 
     def __init__(self, binary, folder, strict):
         self.binary, self.folder, self.strict = binary, folder, strict
@@ -93,7 +93,8 @@ class Nodes:
 
     def configuration(self):
         """Extracts the HAProxy configuration from the page and fills in these nodes' ports."""
-        recipe = re.search(r"```haproxy\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
+        page = (ROOT / "docs/failover.md").read_text()
+        recipe = re.search(r"```haproxy\n(.*?)```", page, re.DOTALL)[1]
         recipe = recipe.replace("*:6379", "%s:%d" % BALANCER)
         for node in range(3):
             at = f"{HOSTS[node]}:{RESP} check port {HTTP}"

@@ -26,10 +26,14 @@ pub mod syscalls;
 pub mod target;
 pub mod usage;
 
-/// The programs in `docs/from/`, as doctests. They are here because this crate is not published,
+/// The programs in `docs/`, as doctests. They are here because this crate is not published,
 /// and so may read the repository's docs.
 #[cfg(doctest)]
-mod from {
+mod book {
+    #[doc = include_str!("../../README.md")]
+    struct Readme;
+    #[doc = include_str!("../../docs/getting-started.md")]
+    struct GettingStarted;
     #[doc = include_str!("../../docs/from/cets.md")]
     struct Cets;
     #[doc = include_str!("../../docs/from/groot.md")]
