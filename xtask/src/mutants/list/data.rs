@@ -148,8 +148,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a transaction is no batch",
         seeds: 4000,
         file: "commit.rs",
-        right: "writes.iter().len() > 1, request",
-        wrong: "writes.iter().len() > 1 && request.is_some(), request",
+        right: "count > 1, request",
+        wrong: "count > 1 && request.is_some(), request",
     },
     Mutant {
         name: "data: a member is stamped after its deadline",
