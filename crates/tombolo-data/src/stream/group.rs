@@ -9,8 +9,9 @@ use crate::encoding::stream::{Generation, decode, filing_of, mark_name};
 use crate::records::Member;
 use std::ops::{Range, RangeInclusive};
 
-/// Number of entries of other runs in a gap behind which nobody looks for those of its own.
-const STRANGERS: usize = 64;
+/// Maximum number of entries that are searched to tell if a gap has filled. Entries of other runs
+/// may lie in the gap, and every read of the group repeats the search.
+const SEARCHED: usize = 64;
 
 /// A consumer group; from [`Stream::group`].
 #[derive(Clone, Debug)]
@@ -135,7 +136,7 @@ impl Stream {
         // Amid a sync, a mark may arrive before the removals that made its gaps.
         for (run, mark) in marks.iter_mut().filter(|_| !self.has_holes) {
             let is_filled = |gap: &Gap| {
-                self.range(gap.first..=gap.last).take(STRANGERS).any(|entry| entry.run == *run)
+                self.range(gap.first..=gap.last).take(SEARCHED).any(|entry| entry.run == *run)
             };
             if let Some(at) = mark.gaps.iter().position(is_filled) {
                 mark.passed = mark.gaps[at].back_to;
