@@ -441,21 +441,39 @@ impl NodeBuilder {
 
     /// Calls `hook` with the name of every node that went down or said goodbye.
     ///
-    /// The hook runs on a thread where it may block, one call at a time. In tables that hide the
-    /// records of owners that are down, these records are hidden before the call. A panic is
-    /// reported once, and the hook is called again for the next node. While a call takes more than
-    /// a second, [`Status::long_tasks`](crate::Status) lists it.
+    /// Each call has a thread of its own, where it may await and block, and ends before the next
+    /// begins. In tables that hide the records of owners that are down, these records are hidden
+    /// before the call. A panic is reported once, and the hook is called again for the next node.
+    /// While a call takes more than a second, [`Status::long_tasks`](crate::Status) lists it.
     ///
-    /// The node may return while the hook runs. A removal by the hook leaves every record in place
-    /// that the node wrote after it went down, by whatever way the record arrives. That holds for
-    /// the writes that run on the hook's thread: await them with
-    /// [`Handle::block_on`](tokio::runtime::Handle::block_on), and do not spawn them. It does not
-    /// hold inside of procedures.
+    /// The node may return while the hook runs. No write, transaction or procedure that the hook
+    /// calls removes a record that the node wrote after it went down, by whatever way the record
+    /// arrives. Other tasks of the program remove what they are told, also if the hook starts them.
     ///
     /// [`Table::remove_when_down`](crate::Table::remove_when_down) cleans a table without a hook.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::sync::OnceLock;
+    /// # use tombolo::{Node, Table};
+    /// static ADDRESSES: OnceLock<Table<String, String>> = OnceLock::new();
+    /// let builder = Node::builder().on_node_down(async |name| {
+    ///     let Some(addresses) = ADDRESSES.get() else { return };
+    ///     if let Err(error) = addresses.remove(name).await {
+    ///         eprintln!("the address of {name} may stay: {error}");
+    ///     }
+    /// });
+    /// let node = builder.name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let _ = ADDRESSES.set(node.table("addresses").await?);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
-    pub fn on_node_down(mut self, hook: impl Fn(&str) + Send + 'static) -> Self {
-        let call = move |down: &Arc<Departure>| down.during(|| hook(&down.node.name));
+    pub fn on_node_down(mut self, hook: impl AsyncFn(&str) + Send + 'static) -> Self {
+        let call = move |down: &Arc<Departure>| {
+            down.during(|| tokio::runtime::Handle::current().block_on(hook(&down.node.name)));
+        };
         let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
         self.down_hooks.push(Hook { name, call: Box::new(call) });
         self

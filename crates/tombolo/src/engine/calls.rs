@@ -1,5 +1,6 @@
 //! Execution of requests, for this node and for others (rule 12).
 
+use crate::callback::departure::Departure;
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::model::error::WriteError;
@@ -87,8 +88,8 @@ impl Engine {
         table.serve(request, job.map(Arc::as_ref), &call, &run)
     }
 
-    /// Runs an encoded call on a blocking thread, for a leader that lacks its procedure. The result
-    /// is that of [`SharedTable::propose`].
+    /// Runs an encoded call on a blocking thread, in place of the leader. The result is that of
+    /// [`SharedTable::propose`].
     pub(crate) async fn propose(
         self: &Arc<Self>,
         table: &Arc<SharedTable>,
@@ -96,11 +97,16 @@ impl Engine {
     ) -> Result<Option<(Draft, Result<Vec<u8>, WriteError>)>, WriteError> {
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
-        let proposed = self.runtime.spawn_blocking(move || {
+        let departure = Departure::current();
+        let propose = move || {
             let call = Call::decode(&encoded).expect("this node has encoded the call");
             let run =
                 |at: &mut Transaction<'_>, _: &[u8]| engine.run_procedure(&table, &call, None, at);
             table.propose(|transaction| Ok(call.run(transaction, &run)?))
+        };
+        let proposed = self.runtime.spawn_blocking(move || match departure {
+            Some(departure) => departure.during(propose),
+            None => propose(),
         });
         proposed.await.or(Err(WriteError::Stopped))
     }

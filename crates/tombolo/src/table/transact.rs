@@ -118,7 +118,8 @@ impl RawTable {
     /// The requests of a table are executed one after the other, each as a transaction. Within one
     /// island a call is executed at most once, as [`RawTable::write_atomic`] explains. If the
     /// leader lacks the procedure and this node has it, it runs on a thread of this node, under the
-    /// rules of [`RawTable::transaction`].
+    /// rules of [`RawTable::transaction`]. So it does in a
+    /// [hook](crate::NodeBuilder::on_node_down), which can call only the procedures of its node.
     ///
     /// # Errors
     ///
@@ -151,9 +152,13 @@ impl RawTable {
             }
         }
         let call = data::Call { condition: condition()?, ..plain.clone() };
-        match self.ask_leader(part, call, ack, timeout).await {
-            Err(WriteError::Refused(Refused::NoProcedure)) if is_known => {}
-            answered => return answered,
+        let answered = match Departure::current() {
+            // Only this node knows which records its clean-up must spare.
+            Some(_) => Err(Refused::NoProcedure.into()),
+            None => self.ask_leader(part, call, ack, timeout).await,
+        };
+        if !is_known || !matches!(answered, Err(WriteError::Refused(Refused::NoProcedure))) {
+            return answered;
         }
 
         let begun = Instant::now();

@@ -1,9 +1,9 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
-use crate::common::{builder, cut_apart, heal_all, start, until, whole};
+use crate::common::{PATIENCE, builder, cut_apart, heal_all, start, until, whole};
 use std::sync::{Arc, OnceLock, mpsc};
-use tokio::runtime::Handle;
-use tombolo::{Consistency, Declaration, Kind, Node, OwnerDown, Policy, Table};
+use tombolo::raw::{Call, RawTable};
+use tombolo::{Ack, Consistency, Declaration, Kind, Node, OwnerDown, Policy, Table};
 
 type Sessions = Table<String, u32>;
 
@@ -51,14 +51,12 @@ async fn hooked(consistency: Consistency) -> Hooked {
     let late = Arc::new(OnceLock::<Sessions>::new());
     let sessions = Arc::clone(&late);
     let first = start("n1", &[]).await;
-    let second = builder("n2").join([first.status().address]).on_node_down(move |down| {
+    let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
         let _ = opened.recv();
         let sessions = sessions.get().unwrap();
         let theirs = keys(sessions).into_iter().filter(|key| key.starts_with(down));
-        Handle::current().block_on(async {
-            sessions.take("n3/again").await.unwrap();
-            sessions.remove_many(theirs).await.unwrap();
-        });
+        sessions.take("n3/again").await.unwrap();
+        sessions.remove_many(theirs).await.unwrap();
     });
     let third = start("n3", &[&first]).await;
     let nodes = vec![first, second.start().await.unwrap(), third];
@@ -195,13 +193,11 @@ async fn of_two_equal_sides_only_one_removes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
     let (gate, opened) = mpsc::channel::<tombolo::Database>();
-    let first = builder("n1").on_node_down(move |_| {
+    let first = builder("n1").on_node_down(async move |_| {
         let Ok(jobs) = opened.recv() else { return };
         let [taken, queue] = ["taken", "queue"].map(|key| jobs.list::<String>(key));
-        Handle::current().block_on(async {
-            while taken.move_front_to(&queue).await.unwrap().is_some() {}
-            queue.push_back("end").await.unwrap();
-        });
+        while taken.move_front_to(&queue).await.unwrap().is_some() {}
+        queue.push_back("end").await.unwrap();
     });
     let first = first.start().await.unwrap();
     let jobs = first.database("jobs").await.unwrap();
@@ -225,4 +221,39 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
     let all = |key| jobs.list::<String>(key).range(..).unwrap();
     until("the hook has ended", || all("queue") == ["old", "end"]).await;
     assert_eq!(all("taken"), ["new"]);
+}
+
+/// The hook's node leads in one round, and follows in the other.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_return() {
+    for (hooked, other, long) in [("n1", "n2", true), ("n2", "n1", false)] {
+        let (gate, opened) = mpsc::channel::<RawTable>();
+        let first = builder(hooked).on_node_down(async move |_| {
+            let Ok(table) = opened.recv() else { return };
+            let call = Call { procedure: "clear", long, ..Call::default() };
+            table.call(call, Ack::All, PATIENCE).await.unwrap();
+        });
+        let first = first.start().await.unwrap();
+        let nodes = [start(other, &[&first]).await, first];
+        for node in &nodes {
+            node.set_procedure("clear", |at, _| {
+                [b"old", b"new"].map(|key| u8::from(at.delete(key).is_ok())).into()
+            });
+        }
+        let table = nodes[1].raw_table_with("homes", Declaration::default()).await.unwrap();
+        let visit = async |key: &[u8]| {
+            let third = start("n3", &[&nodes[1]]).await;
+            let theirs = third.raw_table_with("homes", Declaration::default()).await.unwrap();
+            theirs.insert(key, b"n3", None).unwrap();
+            until("the record has arrived", || table.get(key).is_some()).await;
+            third
+        };
+        visit(b"old").await.leave().await;
+        until("n3 is down", || counts_as_down(&nodes[1], "n3")).await;
+        let _third = visit(b"new").await;
+        gate.send(table.clone()).unwrap();
+        drop(gate);
+        until("the hook has removed the old record", || table.get(b"old").is_none()).await;
+        assert!(table.get(b"new").is_some());
+    }
 }

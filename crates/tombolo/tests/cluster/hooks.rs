@@ -73,7 +73,7 @@ async fn a_hook_that_panics_is_told_once_and_called_again() {
     let calls = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&calls);
     let one = builder("n1")
-        .on_node_down(move |node| {
+        .on_node_down(async move |node| {
             count.fetch_add(1, SeqCst);
             panic!("cannot bear that {node} is down");
         })

@@ -255,7 +255,7 @@ type Seen = Arc<Mutex<Vec<(String, String)>>>;
 fn watching(name: &str, seen: &Seen, late: &Arc<OnceLock<Node>>) -> NodeBuilder {
     let seen = Arc::clone(seen);
     let late = Arc::clone(late);
-    builder(name).on_node_down(move |down| {
+    builder(name).on_node_down(async move |down| {
         let leader = late.get().map(Node::leader).unwrap_or_default();
         seen.lock().unwrap().push((down.to_owned(), leader));
     })

@@ -22,7 +22,7 @@ fn hidden(node: &Node) -> u64 {
 fn survivor(name: &str, seen: &Seen, table: &Late) -> NodeBuilder {
     let seen = Arc::clone(seen);
     let table = Arc::clone(table);
-    builder(name).on_node_down(move |node| {
+    builder(name).on_node_down(async move |node| {
         let read = table.get().is_some_and(|table| text(table, "stays").is_some());
         seen.lock().unwrap().push((node.to_owned(), read));
         assert!(read, "a hook that panics; the others are called all the same");
@@ -104,7 +104,7 @@ async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once()
 /// the name of the node that went down, and waits until all peers have the deletes.
 fn cleaning(name: &str, table: &Late) -> NodeBuilder {
     let table = Arc::clone(table);
-    builder(name).on_node_down(move |node| {
+    builder(name).on_node_down(async move |node| {
         let Some(table) = table.get() else { return };
         let mut owned = Vec::new();
         table.for_each(|key, _| {
@@ -118,8 +118,7 @@ fn cleaning(name: &str, table: &Late) -> NodeBuilder {
         }
         let Some(last) = last else { return };
         let patience = crate::common::PATIENCE;
-        let runtime = tokio::runtime::Handle::current();
-        runtime.block_on(table.acknowledged(last, Ack::All, patience)).unwrap();
+        table.acknowledged(last, Ack::All, patience).await.unwrap();
     })
 }
 
