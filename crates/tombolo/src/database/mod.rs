@@ -104,42 +104,42 @@ impl Database {
     }
 
     /// Returns the value under `key`, which Redis clients see as a string.
-    pub fn value<T>(&self, key: impl Into<Vec<u8>>) -> Value<T> {
+    pub fn value<T>(&self, key: impl AsRef<[u8]>) -> Value<T> {
         Value::new(self.place(key))
     }
 
     /// Returns the counter under `key`. A new counter is 0.
-    pub fn counter(&self, key: impl Into<Vec<u8>>) -> Counter {
+    pub fn counter(&self, key: impl AsRef<[u8]>) -> Counter {
         Counter::new(self.place(key))
     }
 
     /// Returns the map under `key`, which Redis clients see as a hash. A new map is empty.
-    pub fn map<K, V>(&self, key: impl Into<Vec<u8>>) -> Map<K, V> {
+    pub fn map<K, V>(&self, key: impl AsRef<[u8]>) -> Map<K, V> {
         Map::new(self.place(key))
     }
 
     /// Returns the set under `key`. A new set is empty.
-    pub fn set<T>(&self, key: impl Into<Vec<u8>>) -> Set<T> {
+    pub fn set<T>(&self, key: impl AsRef<[u8]>) -> Set<T> {
         Set::new(self.place(key))
     }
 
     /// Returns the sorted set under `key`. A new sorted set is empty.
-    pub fn sorted_set<T>(&self, key: impl Into<Vec<u8>>) -> SortedSet<T> {
+    pub fn sorted_set<T>(&self, key: impl AsRef<[u8]>) -> SortedSet<T> {
         SortedSet::new(self.place(key))
     }
 
     /// Returns the list under `key`. A new list is empty.
-    pub fn list<T>(&self, key: impl Into<Vec<u8>>) -> List<T> {
+    pub fn list<T>(&self, key: impl AsRef<[u8]>) -> List<T> {
         List::new(self.place(key))
     }
 
     /// Returns the stream under `key`. A new stream is empty.
-    pub fn stream<K, V>(&self, key: impl Into<Vec<u8>>) -> Stream<K, V> {
+    pub fn stream<K, V>(&self, key: impl AsRef<[u8]>) -> Stream<K, V> {
         Stream::new(self.place(key))
     }
 
     /// Returns the lock under `key`. A new lock is free.
-    pub fn lock(&self, key: impl Into<Vec<u8>>) -> Lock {
+    pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
         Lock { place: self.place(key) }
     }
 
@@ -151,14 +151,14 @@ impl Database {
     /// Removes whatever `key` holds. Returns true if it held something. Concurrent additions by
     /// other nodes survive.
     #[doc(alias = "delete")]
-    pub async fn remove(&self, key: impl Into<Vec<u8>>) -> Result<bool, WriteError> {
+    pub async fn remove(&self, key: impl AsRef<[u8]>) -> Result<bool, WriteError> {
         self.place(key).clear().await
     }
 
-    fn place(&self, key: impl Into<Vec<u8>>) -> Place {
+    fn place(&self, key: impl AsRef<[u8]>) -> Place {
         Place {
             raw: self.raw.clone(),
-            key: key.into(),
+            key: key.as_ref().into(),
             ack: self.ack,
             timeout: self.timeout,
             ttl: None,
