@@ -127,7 +127,11 @@ impl Round<'_> {
         let entry = &mut self.entry;
         let result = self.transaction.attempt(|transaction| {
             let writes = transaction.writes.as_ref().expect("a round may write");
-            if call.condition.keys().any(|key| writes.concern(key)) {
+            let is_changed = |key| match call.condition.has_read_members(key) {
+                true => writes.concern(key),
+                false => writes.concern_watched(key),
+            };
+            if call.condition.keys().any(is_changed) {
                 return Err(Refused::Changed);
             }
             let answer = call.run(transaction, run)?;

@@ -1,11 +1,13 @@
 //! The one validation of reads: for transactions that ran without the table's lock, for those that
 //! ran on another node, and for watched keys (Kung and Robinson, 1981).
 
+use crate::encoding::CollectionType;
+use crate::encoding::stream::Section;
 use crate::records::{Collection, Records};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tombolo_core::{EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
@@ -25,6 +27,8 @@ struct Seen {
     record: Option<u64>,
     members: Option<u64>,
     lifetime: Option<u64>,
+    /// The members as far as a watch covers them.
+    watched: Option<u64>,
 }
 
 impl Reads {
@@ -34,8 +38,8 @@ impl Reads {
     /// it causes an [arrival](crate::Subject::arrival).
     pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
-        let members = Some(of_members(records.collection(key, now).as_deref()));
-        self.keys.entry(key.into()).or_insert(Seen { record, members, lifetime: None });
+        let watched = Some(of_watched(records.collection(key, now).as_deref()));
+        self.keys.entry(key.into()).or_insert(Seen { record, watched, ..Seen::default() });
     }
 
     /// Requires also that nothing has arrived under the keys by a write that `checked` lacks.
@@ -72,6 +76,11 @@ impl Reads {
         self.keys.keys().map(|key| &key[..])
     }
 
+    /// Returns true if the members under `key` were read, and not only watched.
+    pub(crate) fn has_read_members(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some_and(|seen| seen.members.is_some())
+    }
+
     pub(crate) fn note_record(&mut self, key: &[u8], entry: Option<&EntryRef<'_>>) {
         let record = Some(entry.map_or(0, |entry| of_record(key, entry)));
         self.note(key, Seen { record, ..Seen::default() });
@@ -79,7 +88,7 @@ impl Reads {
 
     pub(crate) fn note_collection(&mut self, key: &[u8], found: Option<&dyn Collection>) {
         let members = Some(of_members(found));
-        self.note(key, Seen { record: None, members, lifetime: Some(of_lifetime(found)) });
+        self.note(key, Seen { members, lifetime: Some(of_lifetime(found)), ..Seen::default() });
     }
 
     /// Adds reads that were validated when a transaction began, and must hold at its commit too.
@@ -101,6 +110,7 @@ impl Reads {
             (&mut seen.record, new.record),
             (&mut seen.members, new.members),
             (&mut seen.lifetime, new.lifetime),
+            (&mut seen.watched, new.watched),
         ];
         for (first, again) in pairs {
             self.is_torn |= again.is_some_and(|again| *first.get_or_insert(again) != again);
@@ -110,10 +120,11 @@ impl Reads {
     /// Returns true if every key holds at `now` what was read.
     pub(crate) fn hold(&self, records: &dyn Records, now: Millis) -> bool {
         let is_same = |key: &[u8], seen: &Seen| {
-            let found = seen.members.and_then(|_| records.collection(key, now));
+            let found = seen.members.or(seen.watched).and_then(|_| records.collection(key, now));
             seen.record.is_none_or(|record| record == stored_record(records, key, now))
                 && seen.members.is_none_or(|members| members == of_members(found.as_deref()))
                 && seen.lifetime.is_none_or(|lifetime| lifetime == of_lifetime(found.as_deref()))
+                && seen.watched.is_none_or(|watched| watched == of_watched(found.as_deref()))
         };
         !self.is_torn && self.keys.iter().all(|(key, seen)| is_same(key, seen))
     }
@@ -137,6 +148,18 @@ fn of_members(found: Option<&dyn Collection>) -> u64 {
     found.map_or(0, Collection::fingerprint)
 }
 
+/// As [`of_members`], but without the groups of a stream, which Redis does not count for WATCH.
+/// Each new entry changes a run, and each removal the number of entries.
+fn of_watched(found: Option<&dyn Collection>) -> u64 {
+    let Some(stream) = found.filter(|it| it.of() == Some(CollectionType::Stream)) else {
+        return of_members(found);
+    };
+    let [groups, entries] =
+        [Section::Groups, Section::Entries].map(|it| stream.count_below(&[it as u8]));
+    let runs = stream.range(0..groups).flat_map(|run| [run.name(), run.value()]);
+    runs.fold((stream.count() - entries) as u64, |hash, bytes| xxh3_64_with_seed(bytes, hash))
+}
+
 fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
     found.and_then(Collection::lifetime).map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()))
 }
@@ -149,7 +172,7 @@ mod tests {
 
     #[test]
     fn reads_are_frozen() {
-        let seen = Seen { record: Some(1), members: Some(2), lifetime: Some(3) };
+        let seen = Seen { record: Some(1), members: Some(2), lifetime: Some(3), watched: Some(7) };
         let keys = [(b"key"[..].into(), seen)].into();
         let reads = Reads { keys, is_torn: true, checked: Some([(4, 5)].into()), leader: Some(6) };
         assert_frozen("reads", &postcard::to_extend(&reads, Vec::new()).unwrap());

@@ -1,6 +1,6 @@
 //! The meaning of a stored record, for code that reports changes and must not know the encoding.
 
-use crate::encoding::stream::Section;
+use crate::encoding::stream::{Run, Section, decode};
 use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId};
 use crate::time::moment;
 use std::time::SystemTime;
@@ -35,7 +35,7 @@ pub enum Aspect<'a> {
 pub enum StreamPart<'a> {
     /// An entry, which [`StreamEntry::of`](crate::StreamEntry::of) reads.
     Entry(StreamId),
-    /// The ids and counts of one writer. Written with each entry, and when the ids are set.
+    /// The ids and counts of one writer. Written with each entry, and when the ids change.
     Run,
     /// The group with this name. Written when it is created or moved.
     Group(&'a [u8]),
@@ -71,14 +71,24 @@ impl<'a> Subject<'a> {
 
     /// Returns the key that gains something when `record` gets `value`: a string, a member, an
     /// increment or an expiry. `None` for removals, for folds, which the upkeep writes, and for
-    /// what the consumers of a stream write when they read.
+    /// the records of a stream's groups.
     #[inline]
     pub fn arrival(record: &'a [u8], value: &[u8]) -> Option<&'a [u8]> {
         let subject = Subject::of(record);
-        // Consumers that wait for an entry would wake each other for ever.
-        let is_read =
-            matches!(subject.stream_part(), Some(StreamPart::Consumer(_) | StreamPart::Delivery));
-        (!subject.is_removal(value) && !subject.is_fold(value) && !is_read).then_some(subject.key)
+        let gains = !subject.is_removal(value) && !subject.is_fold(value) && !subject.is_of_group();
+        gains.then_some(subject.key)
+    }
+
+    /// Returns true if the record belongs to a consumer group. Redis does not count those for
+    /// WATCH, and consumers that wait for an entry would wake each other for ever.
+    #[inline]
+    pub(crate) fn is_of_group(self) -> bool {
+        !matches!(self.stream_part(), None | Some(StreamPart::Entry(_) | StreamPart::Run))
+    }
+
+    /// Returns true if this value of the record comes from setting the last id of a stream.
+    pub fn sets_last_id(self, value: &[u8]) -> bool {
+        self.stream_part() == Some(StreamPart::Run) && decode::<Run>(value).is_set
     }
 
     /// Returns the part of a stream that the record holds, if it belongs to one.

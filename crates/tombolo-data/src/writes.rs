@@ -244,6 +244,13 @@ impl Writes {
         self.records.find(key).is_some() || self.touched.find(key).is_some()
     }
 
+    /// Returns true if a write concerns this key, and not only the groups of its stream.
+    pub(crate) fn concern_watched(&self, key: &[u8]) -> bool {
+        let all = self.touched.find(key).map_or(&[][..], |at| &self.touched.get(at).1.all);
+        let is_content = |at: &usize| !Subject::of(self.records.get(*at).0).is_of_group();
+        self.records.find(key).is_some() || all.iter().any(is_content)
+    }
+
     pub(crate) fn get(&self, record: &[u8]) -> Option<&Write> {
         Some(self.records.get(self.records.find(record)?).1)
     }

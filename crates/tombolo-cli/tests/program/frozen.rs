@@ -44,6 +44,14 @@ const WRITES: &str = "SET string v; SET expiring v PXAT 7258118400000; SET delet
     XREADGROUP GROUP g c COUNT 3 STREAMS stream >; XACK stream g 1-1; XTRIM stream MINID 2; \
     XDEL stream 4-1";
 
+/// Commands that fill the server's own tables, and commands that show them. Tabs stand for spaces
+/// inside of a word.
+const OWN_WRITES: &str = "ACL SETUSER ada on >secret ~app:* &news +@read -keys (%W~log +set); \
+    SCRIPT LOAD return(1); \
+    FUNCTION LOAD #!lua\tname=frozen\nredis.register_function('seven',function()return(7)end)";
+const OWN_READS: &str =
+    "ACL GETUSER ada; FCALL seven 0; EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0";
+
 const READS: &str = "DBSIZE; MGET string expiring deleted renewed counter float; \
     PEXPIRETIME expiring; PEXPIRETIME renewed; HMGET hash a b c; HPEXPIRETIME hash FIELDS 2 a b; \
     SMEMBERS set; PEXPIRETIME set; ZRANGE sorted 0 -1 WITHSCORES; LRANGE list 0 -1; \
@@ -113,6 +121,7 @@ fn sample(dir: &Path) -> Node {
     node.wait_until_ready();
     let run = |commands: &str| ask(&node, commands.split("; "));
     run("TOMBOLO CREATE fragments; TOMBOLO DROP fragments");
+    run(OWN_WRITES);
     for table in DATABASES {
         run(&format!("TOMBOLO CREATE {table}; SELECT {}; {WRITES}", name(table)));
     }
@@ -137,7 +146,7 @@ fn record(node: &Node, folder: &Path, more: &str) {
     let databases = DATABASES.into_iter().chain(["late"]);
     let databases = databases.map(|table| format!("SELECT {}; {more}{READS}", name(table)));
 
-    let commands = databases.chain(["SELECT 7; DBSIZE".into()]).collect::<Vec<_>>();
+    let commands = databases.chain([format!("SELECT 7; DBSIZE; {OWN_READS}")]).collect::<Vec<_>>();
     let replies = ask(node, commands.iter().flat_map(|commands| commands.split("; ")));
     fs::write(folder.join("replies.txt"), replies).unwrap();
     fs::write(folder.join("tables.txt"), declarations(node)).unwrap();

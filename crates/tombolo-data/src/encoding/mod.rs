@@ -6,6 +6,8 @@
 //! list's elements. All of these are pure functions of the records, so every node shows the same
 //! collection.
 
+pub(crate) mod batch;
+mod id;
 mod lifetime;
 mod place;
 mod position;
@@ -13,10 +15,11 @@ mod reach;
 pub(crate) mod stream;
 mod sum;
 
+pub use id::StreamId;
 pub use lifetime::Lifetime;
 pub use place::Place;
 pub use reach::{Reach, Tally};
-pub use stream::{StreamId, stream_filing, stream_order};
+pub use stream::{stream_filing, stream_order};
 pub use sum::{SUM_NAME, Sum, Total};
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this

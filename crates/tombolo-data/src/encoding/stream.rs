@@ -9,60 +9,10 @@
 //! | `4`, group, id | [`Delivery`] |
 //! | `5`, id | [`Link`], then the fields, each behind its length |
 
+use super::batch::Batch;
+use super::id::StreamId;
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// The id of an entry of a stream. It is written as `1700000000000-0`.
-#[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
-)]
-pub struct StreamId {
-    /// For a generated id, the time in milliseconds since the Unix epoch.
-    pub ms: u64,
-    /// The order among the ids with the same `ms`.
-    pub seq: u64,
-}
-
-impl StreamId {
-    /// The lowest id, which no entry has.
-    pub const MIN: StreamId = StreamId { ms: 0, seq: 0 };
-    /// The highest id.
-    pub const MAX: StreamId = StreamId { ms: u64::MAX, seq: u64::MAX };
-
-    /// Returns the next higher id, unless this is the highest.
-    pub fn next(self) -> Option<StreamId> {
-        self.number().checked_add(1).map(StreamId::from_number)
-    }
-
-    /// Returns the next lower id, unless this is the lowest.
-    pub fn previous(self) -> Option<StreamId> {
-        self.number().checked_sub(1).map(StreamId::from_number)
-    }
-
-    fn number(self) -> u128 {
-        u128::from(self.ms) << 64 | u128::from(self.seq)
-    }
-
-    fn from_number(number: u128) -> StreamId {
-        StreamId { ms: (number >> 64) as u64, seq: number as u64 }
-    }
-
-    /// Returns the id with which the name of a record ends.
-    pub(crate) fn ending(name: &[u8]) -> StreamId {
-        StreamId::from_number(name.last_chunk().copied().map_or(0, u128::from_be_bytes))
-    }
-
-    pub(crate) fn to_bytes(self) -> [u8; 16] {
-        self.number().to_be_bytes()
-    }
-}
-
-impl fmt::Display for StreamId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.ms, self.seq)
-    }
-}
 
 /// The kinds of a stream's records, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -177,6 +127,9 @@ pub(crate) struct Run {
     /// The share in the number of entries that were ever added. The shares add up with wrapping.
     pub(crate) added: u64,
     pub(crate) head: Head,
+    pub(crate) batch: Batch,
+    /// True if the last change has set the ids, for those who are told of changes.
+    pub(crate) is_set: bool,
 }
 
 /// The ids that a stream remembers. Of its runs' heads, those with the highest epoch count.
@@ -185,7 +138,9 @@ pub(crate) struct Head {
     /// Number of times that one of the ids was lowered.
     pub(crate) epoch: u64,
     pub(crate) last: StreamId,
+    /// The highest id that was removed by itself, and the highest that a trim has removed.
     pub(crate) deleted: StreamId,
+    pub(crate) trimmed: StreamId,
 }
 
 impl Head {
@@ -193,16 +148,23 @@ impl Head {
         if self.epoch != other.epoch {
             return if self.epoch > other.epoch { self } else { other };
         }
-        Head { last: self.last.max(other.last), deleted: self.deleted.max(other.deleted), ..self }
+        Head {
+            epoch: self.epoch,
+            last: self.last.max(other.last),
+            deleted: self.deleted.max(other.deleted),
+            trimmed: self.trimmed.max(other.trimmed),
+        }
     }
 }
 
-/// The beginning of an entry's value.
+/// The beginning of an entry's value. Its ids are [relative](StreamId::back_to) to the entry's.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Link {
     pub(crate) run: RunId,
-    /// The last id of the stream before this entry, with its `ms` counted back from the entry's.
+    /// The last id of the stream before this entry.
     pub(crate) previous: StreamId,
+    /// The first id of the entry's [`Batch`].
+    pub(crate) batch: StreamId,
 }
 
 /// The state of a group that Redis reports. The greatest among a group's records counts.

@@ -2,6 +2,7 @@
 
 use super::read::{Stream, added};
 use crate::editor::Editor;
+use crate::encoding::batch::Batch;
 use crate::encoding::stream::{Definition, Head, Link, Mark, Progress, Run, RunId, Section};
 use crate::encoding::stream::{Generation, encode, entry_name, mark_name};
 use crate::encoding::{CollectionType, StreamId};
@@ -11,12 +12,6 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 type Done<T = ()> = Result<T, TransactionError>;
-
-/// Number of entries that an approximate trim removes together, as in a node of Redis's tree.
-const TRIMMED_TOGETHER: usize = 100;
-/// The same if fewer entries than [`TRIMMED_TOGETHER`] are to stay. Redis's nodes are also limited
-/// in bytes, so programs expect a short stream to stay near its limit.
-const TRIMMED_TOGETHER_IF_SHORT: usize = 10;
 
 /// Number of entries after which a writer looks for runs that have none left.
 const FOLD_EVERY: u64 = 256;
@@ -101,14 +96,17 @@ impl StreamMut<'_, '_> {
 
     /// Adds an entry with these names and values, alternating. Returns its id.
     /// [`TransactionError::IdTooLow`] if the id would not be above the stream's last one.
-    pub fn add<'f>(&mut self, id: NewId, fields: impl Iterator<Item = &'f [u8]>) -> Done<StreamId> {
+    pub fn add<'f>(
+        &mut self,
+        id: NewId,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+    ) -> Done<StreamId> {
         let previous = self.head.last;
         let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
         let at = self.own_run();
-        let link = Link {
-            run: self.runs[at].0,
-            previous: StreamId { ms: id.ms - previous.ms, ..previous },
-        };
+        let (run, Run { batch: open, .. }) = self.runs[at];
+        let batch = if self.len == 0 { Batch::default() } else { open }.with(id, fields.clone());
+        let link = Link { run, previous: id.back_to(previous), batch: id.back_to(batch.first) };
         let mut value = encode(&link, Vec::with_capacity(128));
         let mut words = 0_usize;
         for word in fields {
@@ -126,6 +124,7 @@ impl StreamMut<'_, '_> {
         let run = self.change_own_run(|run| {
             run.first = if run.first == StreamId::MIN { id } else { run.first };
             run.last = id;
+            run.batch = batch;
             run.added = run.added.wrapping_add(1);
         })?;
         // With holes, a group may be ahead only because the entries before its place are missing.
@@ -186,26 +185,28 @@ impl StreamMut<'_, '_> {
 
     /// Removes the first entries, with one write for each. Returns their number.
     ///
-    /// With `roughly`, entries go in batches unless all go, and at most that many go.
+    /// With `roughly`, at most that many go, and only in the batches in which Redis removes them:
+    /// 100 entries or 4 KiB.
     pub fn trim(&mut self, keep: Keep, roughly: Option<usize>) -> Done<usize> {
         let excess = match keep {
             Keep::Last(count) => self.len.saturating_sub(count),
             Keep::From(id) => self.len - self.stream()?.ranks_of(id..=StreamId::MAX).len(),
         };
-        let count = match roughly {
-            Some(most) if excess < self.len || excess > most => {
-                let is_short = self.len - excess < TRIMMED_TOGETHER;
-                let together = if is_short { TRIMMED_TOGETHER_IF_SHORT } else { TRIMMED_TOGETHER };
-                excess.min(most) / together * together
-            }
+        if excess == 0 {
+            return Ok(0);
+        }
+        let stream = self.stream()?;
+        let count = match roughly.map(|most| stream.nth(excess.min(most))) {
+            Some(Some(kept)) => self.len - stream.ranks_of(kept.batch..=StreamId::MAX).len(),
             _ => excess,
         };
+        for entry in stream.records.range(stream.entry_ranks()).take(count) {
+            self.editor.remove_known(entry.name())?;
+            self.head.trimmed = self.head.trimmed.max(StreamId::ending(entry.name()));
+        }
         if count > 0 {
-            self.create()?;
-            let stream = self.stream()?;
-            let mut first = stream.records.range(stream.entry_ranks()).take(count);
-            first.try_for_each(|entry| self.editor.remove_known(entry.name()))?;
             self.len -= count;
+            self.change_own_run(|_| ())?;
         }
         Ok(count)
     }
@@ -225,12 +226,18 @@ impl StreamMut<'_, '_> {
         }
         let deleted = max_deleted.unwrap_or(self.head.deleted);
         let is_lowered = last < self.head.last || deleted < self.head.deleted;
-        self.head =
-            Head { epoch: self.head.epoch.saturating_add(is_lowered.into()), last, deleted };
+        let epoch = self.head.epoch.saturating_add(is_lowered.into());
+        self.head = Head { epoch, last, deleted, trimmed: self.head.trimmed.min(last) };
+        if is_lowered {
+            self.fold_runs()?;
+        }
         let before = added(self.runs.iter().map(|(_, run)| *run));
         let more = entries_added.unwrap_or(before).wrapping_sub(before);
-        self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
-        if is_lowered { self.fold_runs() } else { Ok(()) }
+        let set = |run: &mut Run| {
+            run.added = run.added.wrapping_add(more);
+            run.is_set = true;
+        };
+        self.change_own_run(set).map(drop)
     }
 
     /// Creates a group that delivers the entries after the id `after`, and makes the key exist.
@@ -328,6 +335,7 @@ impl StreamMut<'_, '_> {
         let at = self.own_run();
         let (id, run) = &mut self.runs[at];
         run.head = self.head;
+        run.is_set = false;
         change(run);
         let name = Section::Runs.name(id);
         let run = *run;

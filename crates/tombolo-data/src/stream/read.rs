@@ -27,6 +27,8 @@ pub struct StreamEntry<'a> {
     pub(super) run: RunId,
     /// The last id that the writer knew when it added the entry.
     pub(super) previous: StreamId,
+    /// The first id of the entries that an approximate trim removes together with this one.
+    pub(super) batch: StreamId,
     fields: &'a [u8],
 }
 
@@ -55,9 +57,14 @@ impl<'a> StreamEntry<'a> {
     #[inline]
     fn parse(name: &[u8], value: &'a [u8]) -> Option<StreamEntry<'a>> {
         let id = Section::Entries.has(name).then(|| StreamId::ending(name))?;
-        let (Link { run, previous }, fields) = postcard::take_from_bytes(value).ok()?;
-        let previous = StreamId { ms: id.ms.saturating_sub(previous.ms), ..previous };
-        Some(StreamEntry { id, run, previous, fields })
+        let (Link { run, previous, batch }, fields) = postcard::take_from_bytes(value).ok()?;
+        Some(StreamEntry {
+            id,
+            run,
+            previous: id.back_to(previous),
+            batch: id.back_to(batch),
+            fields,
+        })
     }
 
     /// The fields of the entry.
@@ -118,6 +125,11 @@ impl Stream {
         self.head().deleted
     }
 
+    /// The highest id that a trim has removed.
+    pub fn max_trimmed_id(&self) -> StreamId {
+        self.head().trimmed
+    }
+
     /// Number of entries that were ever added.
     pub fn entries_added(&self) -> u64 {
         added(self.runs().map(|(_, run)| run))
@@ -130,7 +142,7 @@ impl Stream {
 
     /// The entry with the lowest id.
     pub fn first(&self) -> Option<StreamEntry<'_>> {
-        entry(self.records.range(self.entry_ranks()).next()?)
+        self.nth(0)
     }
 
     /// The entry with the highest id.
@@ -160,6 +172,12 @@ impl Stream {
         later.into_iter().flatten().take_while(move |entry| {
             entry.previous <= std::mem::replace(&mut id, entry.id) || !self.has_holes
         })
+    }
+
+    /// Returns the entry that has `index` entries before it.
+    pub(super) fn nth(&self, index: usize) -> Option<StreamEntry<'_>> {
+        let Range { start, end } = self.entry_ranks();
+        entry(self.records.range(end.min(start + index)..end).next()?)
     }
 
     pub(super) fn entry_ranks(&self) -> Range<usize> {

@@ -305,6 +305,35 @@ fn streams_are_those_of_redis() {
 }
 
 #[test]
+fn an_approximate_trim_leaves_as_many_entries_as_in_redis() {
+    if !is_wanted() {
+        return;
+    }
+    let redis = Redis::start();
+    let server = Server::start(Settings::default());
+    let mut clients = [redis.connect(), server.connect()];
+    let mut compare = |line: String| {
+        let [there, here] = clients.each_mut().map(|client| client.call(&line));
+        assert_eq!(here, there, "{line}");
+    };
+    for (key, size) in [1, 30, 61, 124, 700, 5_000].into_iter().enumerate() {
+        for n in 1..330_usize {
+            let id = format!("{}-{}", n / 3 * 1_000, n * n % 500 + n % 3 * 500);
+            let name = if n % 7 == 0 { "other" } else { "name" };
+            let number = (-3_i64).pow(n as u32 % 39);
+            let fields = format!("{name} {} n {number}", "x".repeat(size + n % 5));
+            compare(format!("xadd {key} maxlen ~ 150 {id} {fields}"));
+            compare(format!("xlen {key}"));
+        }
+        for trim in
+            ["maxlen 140", "maxlen ~ 120", "minid ~ 90000", "maxlen ~ 0 limit 60", "maxlen ~ 0"]
+        {
+            compare(format!("xtrim {key} {trim}"));
+        }
+    }
+}
+
+#[test]
 fn bitmaps_are_those_of_redis() {
     compare_all(BITS);
 }

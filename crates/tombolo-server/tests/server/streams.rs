@@ -121,12 +121,61 @@ fn nothing_waits_in_a_transaction_or_a_script() {
 }
 
 #[test]
-fn an_approximate_trim_keeps_a_short_stream_near_its_limit() {
+fn a_reader_that_waits_for_the_last_entry_gets_only_that_one() {
     let servers = pair();
-    let mut client = servers[1].connect();
-    client.call("eval \"for n = 1, 345 do redis.call('xadd', 's', '*', 'n', n) end\" 0");
-    client.ask("xtrim s maxlen ~ 120\r\nxlen s", ":200|:145|");
-    client.ask("xtrim s maxlen ~ 20\r\nxlen s", ":120|:25|");
+    let mut reader = waiting(&servers[1], "xread block 0 streams s +");
+    let both = "redis.call('xadd', 's', 1, 'n', 1) redis.call('xadd', 's', 2, 'n', 2)";
+    servers[0].connect().call(&format!("eval \"{both}\" 0"));
+    assert_eq!(values(&reader.reply()), ["2"]);
+}
+
+/// As in Redis, entries count for WATCH, and groups do not.
+fn watches_only_the_entries(servers: &[Server; 3]) {
+    let mut writer = servers[0].connect();
+    let mut watcher = servers[1].connect();
+    let steps = [
+        ("xgroup create s g $ mkstream", true),
+        ("xadd s 1 n 1", true),
+        ("xadd s 2 n 2", true),
+        ("xgroup create s h 0", false),
+        ("xreadgroup group g ada streams s >", false),
+        ("xclaim s g bob 0 1", false),
+        ("xautoclaim s g cy 0 0", false),
+        ("xack s g 1", false),
+        ("xgroup setid s g 0", false),
+        ("xgroup delconsumer s g cy", false),
+        ("xgroup destroy s h", false),
+        ("xdel s 7", false),
+        ("xtrim s maxlen 5", false),
+        ("xdel s 2", true),
+        ("xadd s maxlen 1 3 n 3", true),
+        ("xtrim s maxlen 0", true),
+        ("xadd s maxlen 0 4 n 4", true),
+        ("del s", true),
+    ];
+    for (line, is_change) in steps {
+        watcher.ask("watch s", "+OK|");
+        assert!(writer.call(line).get("error").is_none(), "{line}");
+        watcher.ask("multi\r\nxlen s\r\nincr other", "+OK|+QUEUED|+QUEUED|");
+        assert_eq!(watcher.call("exec") == json!([]), is_change, "{line}");
+    }
+    // In a strict table, the work of a busy consumer and the transaction meet in one round.
+    writer.call("xadd s 1 n 1");
+    writer.call("xgroup create s g 0");
+    for _ in 0..20 {
+        watcher.ask("watch s\r\nmulti\r\nxlen s\r\nincr other", "+OK|+OK|+QUEUED|+QUEUED|");
+        let mut consumers = [(); 4].map(|()| servers[1].connect());
+        consumers.iter_mut().for_each(|it| it.send("xclaim s g ada 0 1 force justid\r\n"));
+        assert_eq!(watcher.call("exec")[0], 1);
+        consumers.iter_mut().for_each(|it| assert_eq!(it.reply(), json!(["1-0"])));
+    }
+}
+
+#[test]
+fn the_work_of_a_group_is_no_change_for_watch() {
+    watches_only_the_entries(&trio());
+    let dir = tempfile::tempdir().unwrap();
+    watches_only_the_entries(&strict_trio(dir.path(), Settings::default()));
 }
 
 #[test]
@@ -136,7 +185,7 @@ fn each_change_is_announced_on_another_node() {
     subscriber.ask("config set notify-keyspace-events Ktg", "+OK|");
     subscriber.call("subscribe __keyspace@0__:s");
     let mut writer = servers[0].connect();
-    let steps: [(&str, &[&str]); 12] = [
+    let steps: [(&str, &[&str]); 17] = [
         ("xgroup create s g $ mkstream", &["xgroup-create"]),
         ("xadd s 1 n 1", &["xadd"]),
         ("xreadgroup group g ada streams s >", &["xgroup-createconsumer"]),
@@ -148,6 +197,11 @@ fn each_change_is_announced_on_another_node() {
         ("xgroup createconsumer s g bob", &["xgroup-createconsumer"]),
         ("xgroup destroy s g", &["xgroup-destroy"]),
         ("xadd s 3 n 3", &["xadd"]),
+        ("xadd s 4 n 4", &["xadd"]),
+        ("xdel s 4", &["xdel"]),
+        ("xtrim s maxlen 0", &["xtrim"]),
+        ("xsetid s 9", &["xsetid"]),
+        ("xadd s 10 n 10", &["xadd"]),
         ("del s", &["del"]),
     ];
     for (line, events) in steps {

@@ -230,15 +230,15 @@ pub(super) fn wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     }))
 }
 
-/// Returns XREAD with the present ids in place of `$` and `+`.
+/// Returns XREAD with the present ids in place of `$`. As in Redis, `+` stays the last entry.
 fn pin(at: &mut Transaction<'_>, args: Args<'_>) -> Command {
     let keys = keys(args);
     let mut command: Command = args.from(0).take(keys.end).collect();
     for (key, id) in places(args, keys) {
         // The next attempt reports an error.
-        match at.stream(key).ok().and_then(|stream| parse_place(&stream, id).ok()) {
-            Some(place) => command.push(place.to_string().as_bytes()),
-            None => command.push(id),
+        match at.stream(key) {
+            Ok(stream) if id == b"$" => command.push(stream.last_id().to_string().as_bytes()),
+            _ => command.push(id),
         }
     }
     command

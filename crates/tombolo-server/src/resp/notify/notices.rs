@@ -186,22 +186,23 @@ fn names_of_removal(table: &RawTable, subject: Subject<'_>, place: &[u8]) -> &'s
 /// Returns the event names for a change of a record of a stream.
 fn names_in_stream(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> &'static [Name] {
     let Some(part) = subject.stream_part() else { return &[] };
-    let WatchEvent::Delete { .. } = event else {
+    if let WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. } = event {
         let is_new = matches!(event, WatchEvent::Insert { .. });
         return match part {
+            StreamPart::Run if subject.sets_last_id(value) => &[(b't', "xsetid")],
             StreamPart::Entry(_) => &[(b't', "xadd")],
             StreamPart::Group(_) if is_new => &[(b't', "xgroup-create")],
             StreamPart::Group(_) => &[(b't', "xgroup-setid")],
             StreamPart::Consumer(_) if is_new => &[(b't', "xgroup-createconsumer")],
             _ => &[],
         };
-    };
+    }
     // The delete of a whole stream is one event, and so is that of a whole group.
     let left = table.look(|at| at.stream(subject.key));
     let Some(left) = left.ok().filter(Stream::exists) else { return &[] };
     match part {
-        StreamPart::Entry(id) if id <= left.max_deleted_id() => &[(b't', "xdel")],
-        StreamPart::Entry(_) => &[(b't', "xtrim")],
+        StreamPart::Entry(id) if id <= left.max_trimmed_id() => &[(b't', "xtrim")],
+        StreamPart::Entry(_) => &[(b't', "xdel")],
         StreamPart::Group(_) => &[(b't', "xgroup-destroy")],
         StreamPart::Consumer(of) if left.group(of).is_some() => &[(b't', "xgroup-delconsumer")],
         _ => &[],

@@ -1,0 +1,81 @@
+//! The entries of a stream that an approximate trim removes together.
+//!
+//! Redis removes whole nodes of its tree, so their size decides how long a capped stream gets.
+//! A batch ends where such a node does with Redis's default settings.
+
+use super::id::StreamId;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// Redis's `stream-node-max-entries`.
+const ENTRIES: u8 = 100;
+/// Redis's `stream-node-max-bytes`.
+const BYTES: usize = 4_096;
+/// Bytes of a node besides its entries and the names of their fields.
+const HEADER: usize = 13;
+
+/// The batch that a writer is filling.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Batch {
+    /// The id of the first entry, which may have been removed.
+    pub(crate) first: StreamId,
+    entries: u8,
+    /// The size that Redis's node would have.
+    bytes: usize,
+    /// A hash of the names of the first entry's fields. An entry with the same names omits them.
+    names: u16,
+}
+
+impl Batch {
+    /// Returns the batch of the next entry: this one with the entry, or a new one. `fields` are
+    /// names and values, alternating.
+    pub(crate) fn with<'f>(self, id: StreamId, fields: impl Iterator<Item = &'f [u8]>) -> Batch {
+        let [mut words, mut length, mut of_names, mut of_values] = [0; 4];
+        let mut names = 0;
+        for word in fields {
+            if words % 2 == 0 {
+                names = xxh3_64_with_seed(word, names);
+                of_names += size_of_word(word);
+            } else {
+                of_values += size_of_word(word);
+            }
+            words += 1;
+            length += word.len();
+        }
+        let names = names as u16;
+        let count = words as i64 / 2;
+        of_names += size_of_number(count);
+        let has_room = (1..ENTRIES).contains(&self.entries) && self.bytes + length < BYTES;
+        let new = Batch { first: id, entries: 0, bytes: HEADER + of_names, names };
+        let batch = if has_room { self } else { new };
+        let (own, elements) = if names == batch.names { (0, 3) } else { (of_names, count + 4) };
+        let StreamId { ms, seq } = batch.first;
+        let [ms, seq] = [id.ms.wrapping_sub(ms), id.seq.wrapping_sub(seq)].map(u64::cast_signed);
+        let frame: usize = [0, ms, seq, count + elements].map(size_of_number).iter().sum();
+        Batch { entries: batch.entries + 1, bytes: batch.bytes + frame + own + of_values, ..batch }
+    }
+}
+
+/// Returns the bytes that a word takes in a listpack. Exact up to the size of a node.
+fn size_of_word(word: &[u8]) -> usize {
+    let may_be_number = matches!(word, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let number = || str::from_utf8(word.get(..21).unwrap_or(word)).ok()?.parse().ok();
+    match (may_be_number.then(number).flatten(), word.len()) {
+        (Some(number), _) => size_of_number(number),
+        (None, length @ ..64) => length + 2,
+        (None, length @ ..126) => length + 3,
+        (None, length) => length + 4,
+    }
+}
+
+fn size_of_number(number: i64) -> usize {
+    let magnitude = if number < 0 { !number } else { number };
+    match i64::BITS - magnitude.leading_zeros() {
+        ..=7 if number >= 0 => 2,
+        ..=12 => 3,
+        13..=15 => 4,
+        16..=23 => 5,
+        24..=31 => 6,
+        _ => 10,
+    }
+}
