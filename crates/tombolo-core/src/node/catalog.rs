@@ -34,6 +34,8 @@ pub(super) struct Declared {
     pub(super) declaration: Declaration,
     pub(super) epochs: Epochs,
     pub(super) created: Millis,
+    /// True if the table was declared after this node had joined.
+    pub(super) is_late: bool,
     pub(super) writable: bool,
     /// The linked peers whose declaration cannot be altered into this one, nor this one into
     /// theirs.
@@ -195,6 +197,7 @@ impl<T: Tables> Catalog<T> {
         name: &str,
         declaration: &Declaration,
         epochs: &Epochs,
+        is_late: bool,
     ) -> Arc<[TableId]> {
         let generation = self.generation(name);
         let ids = |fragment| TableId::of_fragment(name, generation, fragment);
@@ -214,6 +217,7 @@ impl<T: Tables> Catalog<T> {
                 declaration: declaration.clone(),
                 epochs: epochs.clone(),
                 created: now,
+                is_late,
                 writable: false,
                 mismatches: BTreeMap::new(),
             };

@@ -128,7 +128,7 @@ impl<T: Tables> Context<T> {
         declaration: &Declaration,
         epochs: &Epochs,
     ) -> Arc<[TableId]> {
-        let fragments = self.catalog.add(now, name, declaration, epochs);
+        let fragments = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
         for id in fragments.iter().copied().rev() {
             self.catalog.with(id, |table| table.set_doubted(self.paths.doubted()));
             self.catalog.show_owners(id, &self.members);

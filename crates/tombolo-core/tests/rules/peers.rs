@@ -215,6 +215,17 @@ fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     assert_eq!(node.unready(NOW), []);
 }
 
+/// Nodes that begin a cluster together have joined before they have filled each other's tables.
+#[test]
+fn a_node_that_begins_a_cluster_is_not_ready_before_its_tables_are_open() {
+    let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
+    links(&mut node, &peer());
+    receives(&mut node, &peer(), Message::Join(JoinState::Searching));
+    node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
+    assert_eq!(node.join_state(), JoinState::Joined);
+    assert_eq!(node.unready(NOW), [Unready::Filling(TableId::of("t"))]);
+}
+
 /// Rule 1: a process serves nobody before it has joined, and goes on when it loses its peers.
 #[test]
 fn a_node_is_ready_as_soon_as_its_tables_are_filled() {

@@ -121,8 +121,15 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "ready: a new table makes a node unready",
         seeds: 0,
         file: "node/machine/opening.rs",
-        right: "!known.writable && !cx.join.has_joined()",
+        right: "!known.writable && !known.is_late",
         wrong: "!known.writable",
+    },
+    Mutant {
+        name: "ready: a node that begins a cluster is ready before its tables",
+        seeds: 0,
+        file: "node/machine/opening.rs",
+        right: "!known.writable && !known.is_late",
+        wrong: "!known.writable && !cx.join.has_joined()",
     },
     Mutant {
         name: "12: a leader serves without leases",

@@ -22,7 +22,7 @@ impl<T: Tables> Node<T> {
             }
             if cx.is_paused(id) {
                 missing.push(Unready::Paused(id));
-            } else if !known.writable && !cx.join.has_joined() {
+            } else if !known.writable && !known.is_late {
                 missing.push(Unready::Filling(id));
             }
         }
