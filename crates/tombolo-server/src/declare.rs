@@ -65,15 +65,12 @@ impl DeclarationChanges {
         Ok(())
     }
 
-    /// The declaration of a new table.
+    /// The declaration of a new table. Its usual policy is that of the numbered databases, so that
+    /// it takes the same commands.
     pub(crate) fn declaration(self) -> Declaration {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
-        let mut usual = Declaration::default();
-        // The usual policy cannot hide records. Under `newest`, readers see the same values.
-        if self.owner_down == Some(OwnerDown::Hide) {
-            usual.policy = Policy::Newest;
-        }
+        let usual = Declaration::database(Consistency::Eventual);
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
         Declaration { ttl, max_memory, ..self.over(usual) }
@@ -204,7 +201,7 @@ mod tests {
         assert!(spread.to_string().ends_with(" ttl=5ms fragments=8"));
         assert_eq!(DeclarationChanges::default().over(spread.clone()), spread);
         assert_eq!(DeclarationChanges::default().over(new.clone()), new);
-        assert_eq!(DeclarationChanges::default().declaration(), Declaration::default());
+        assert!(DeclarationChanges::default().declaration().takes_collections());
     }
 
     #[test]

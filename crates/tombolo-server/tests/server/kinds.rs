@@ -78,7 +78,8 @@ fn commands_for_another_kind_say_what_to_do() {
     let (_server, mut client) = server();
     client.ask("tombolo create b KIND bag", "+OK|");
     client.ask("set k v", "+OK|");
-    client.ask("tombolo create t", "+OK|");
+    client.ask("tombolo create usual\r\nselect usual\r\nsadd k x", "+OK|+OK|:1|");
+    client.ask("tombolo create t policy last_writer_wins", "+OK|");
     client.ask("select t", "+OK|");
     for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x"] {
         client.refused(line, &["WRONGTYPE", "policy=newest"]);

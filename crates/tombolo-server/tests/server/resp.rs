@@ -415,7 +415,7 @@ fn each_table_has_its_own_keys() {
     client.ask("set where three", "+OK|");
     client.ask("select db3", "+OK|");
     client.ask("get where", "$5|three|");
-    client.ask("tombolo create sessions kind set policy last_writer_wins", "+OK|");
+    client.ask("tombolo create sessions kind set policy newest", "+OK|");
     client.ask("tombolo create sessions", "+OK|");
     client.ask("select sessions", "+OK|");
     client.ask("dbsize", ":0|");

@@ -83,7 +83,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
 fn a_program_may_begin_keys_with_any_bytes() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
-    client.ask("tombolo create bytes", "+OK|");
+    client.ask("tombolo create bytes policy last_writer_wins", "+OK|");
     client.ask("select bytes", "+OK|");
     server.node.raw_table("bytes").unwrap().insert(b"\xffT\xffkey", b"v", None).unwrap();
     client.send("keys *\r\n");
