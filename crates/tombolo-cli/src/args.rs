@@ -62,6 +62,10 @@ pub enum Command {
     /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, too
     /// few nodes, or a fault of snapshots or strict tables, 2 no answer.
     Status(AtNode<StatusArgs>),
+    /// Tells if a node answers, with its name and release. Exit status: 0 it does, 2 it does not.
+    Ping(NodeArgs),
+    /// Prints the release of this program, and the versions of the protocol that it speaks.
+    Version,
     /// Lists the members of the cluster.
     Members(NodeArgs),
     /// Lists the tables, with their sizes and declarations.

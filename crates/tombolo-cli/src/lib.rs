@@ -36,7 +36,7 @@ pub mod verify;
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 
 use args::{Cli, Command};
 use client::Api;
@@ -62,6 +62,11 @@ fn run(cli: Cli) -> Exit {
     match cli.command {
         Command::Serve(args) => serve::run(&args),
         Command::Status(asked) => asked.run(status::run),
+        Command::Ping(args) => status::ping(&Api::new(&args.http)),
+        Command::Version => {
+            terminal::print_line(Cli::command().render_version().trim_end());
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Members(args) => status::members(&Api::new(&args.http)),
         Command::Tables(args) => status::tables(&Api::new(&args.http)),
         Command::Top(args) => top::run(&Api::new(&args.http)),

@@ -1,5 +1,5 @@
-//! `tombolo status`: fetches the status of one node and prints it. `members` and `tables` print a
-//! part of it.
+//! `tombolo status`: fetches the status of one node and prints it. `ping`, `members` and `tables`
+//! print a part of it.
 
 mod render;
 #[cfg(test)]
@@ -13,7 +13,7 @@ use tombolo::status::Verdict;
 use crate::args::StatusArgs;
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::{Exit, status_of};
-use crate::terminal::{print_json, wants_colours};
+use crate::terminal::{print_json, print_line, wants_colours};
 
 pub use render::{held, how_far, in_order, render, verdict_line};
 
@@ -29,6 +29,13 @@ pub fn run(api: &Api, args: &StatusArgs) -> Exit {
         render(&view, wants_colours()).print();
     }
     Ok(status_of(is_whole(&view) && !render::has_fault(&view)))
+}
+
+/// Runs `tombolo ping`.
+pub fn ping(api: &Api) -> Exit {
+    let Status { name, version, .. } = api.status(STATUS_WITHIN)?;
+    print_line(format!("{name} answers at {}, with release {version}", api.address()));
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs `tombolo members`.

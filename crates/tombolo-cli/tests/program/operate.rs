@@ -292,6 +292,20 @@ fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
 }
 
 #[test]
+fn ping_and_version_name_the_release() {
+    let mut node = Node::start("solo", &[]);
+    node.wait_until_ready();
+    let release = env!("CARGO_PKG_VERSION");
+    let answer = done(&node, &["ping"]);
+    assert!(answer.starts_with("solo answers") && answer.contains(release), "{answer}");
+    let version = tombolo().arg("version").output().unwrap().stdout;
+    assert!(version.starts_with(format!("tombolo {release} (protocol ").as_bytes()));
+    node.process.signal(rustix::process::Signal::TERM);
+    node.process.wait();
+    assert_eq!(run(&node, &["ping"]).0, 2);
+}
+
+#[test]
 fn the_status_fails_with_fewer_nodes_than_expected() {
     let mut nodes = trio(&[]);
     wait_until_whole(&nodes);
