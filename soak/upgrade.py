@@ -1,4 +1,5 @@
-"""A rolling upgrade of three real nodes: forward, back, forward, the finish, and a restart of all.
+"""A rolling upgrade of three daemons and a Rust program: forward, back, forward, the finish, and a
+restart of all.
 
 Every write has a key of its own. After each pass, every node must have all acknowledged ones.
 """
@@ -18,6 +19,7 @@ from soak import Client
 
 BASE = int(os.environ.get("PORTS", "8560"))
 ALL = range(3)
+PROGRAM = "api"
 # The tables are named after their consistency.
 TABLES = [b"ordered", b"strict"]
 
@@ -52,10 +54,45 @@ class Writer(threading.Thread):
             time.sleep(0.05)
 
 
+class Program:
+    """The embedded node. It has no files, and leads the ordered table because of its name."""
+
+    def __init__(self, seeds):
+        self.seeds, self.process = seeds, None
+        self.acknowledged = {table: [] for table in [b"typed", *TABLES]}
+
+    def replace(self, binary):
+        """Starts the program that was built with the daemon `binary`."""
+        self.end()
+        words = [pathlib.Path(binary).parent / "examples/embedded", "soak", *self.seeds]
+        self.process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.reader = threading.Thread(target=self.read, args=[self.process.stdout], daemon=True)
+        self.reader.start()
+
+    def read(self, output):
+        for table, key in map(bytes.split, output):
+            self.acknowledged[table].append(key)
+
+    def end(self):
+        process, self.process = self.process, None
+        if process:
+            process.stdin.close()
+            require(process.wait(60) == 0, "the program stops cleanly")
+            self.reader.join()
+        numbers = self.acknowledged[b"typed"]
+        require(len(set(numbers)) == len(numbers), "the program finds all its earlier records")
+
+
 class Cluster(Nodes):
     def __init__(self, binary, folder):
         super().__init__(binary, folder, BASE, flags=["--expect", "3"])
         self.writers = []
+        self.program = Program(self.seeds)
+
+    def written(self):
+        """Returns each table with the acknowledged keys of one of its writers."""
+        of_program = [(table, self.program.acknowledged[table]) for table in TABLES]
+        return [(writer.table, writer.acknowledged) for writer in self.writers] + of_program
 
     def data(self, node):
         return pathlib.Path(self.folder, f"n{node + 1}")
@@ -75,21 +112,24 @@ class Cluster(Nodes):
     def settle(self):
         """Waits until all nodes are well, and every writer has got further writes through."""
         wait_for(lambda: all(self.ready(node) for node in ALL) and self.whole(), "a whole cluster")
-        goals = [(writer, len(writer.acknowledged) + 20) for writer in self.writers]
-        wait_for(lambda: all(len(it.acknowledged) >= goal for it, goal in goals), "new writes")
+        goals = [(keys, len(keys) + 20) for _, keys in self.written()]
+        wait_for(lambda: all(len(keys) >= goal for keys, goal in goals), "new writes")
         for node in ALL:
             refusals = [it["reason"] for it in self.status(node)["refusals"]]
             require(not any("cut off" in it for it in refusals), f"all frames are read: {refusals}")
 
     def replace(self, node, binary):
-        self.end(node)
         self.binary = binary
-        self.start(node)
+        if node == PROGRAM:
+            self.program.replace(binary)
+        else:
+            self.end(node)
+            self.start(node)
         self.settle()
 
     def check(self, after, level):
         """Checks the level and the acknowledged writes on every node."""
-        written = [(writer.table, list(writer.acknowledged)) for writer in self.writers]
+        written = [(table, list(keys)) for table, keys in self.written()]
         for node in ALL:
             require(self.status(node)["level"] == level, f"n{node + 1} is at level {level}")
             client = Client(self.ports[node])
@@ -111,7 +151,8 @@ class Cluster(Nodes):
 def roll(cluster, old, new):
     """Rolls forward, back and forward, and finishes. Returns the new level."""
     level = cluster.status(0)["level"]
-    for name, binary, order in [("forward", new, (0, 1, 2)), ("back", old, (1, 0, 2))]:
+    passes = [("forward", new, (PROGRAM, 0, 1, 2)), ("back", old, (1, 0, PROGRAM, 2))]
+    for name, binary, order in passes:
         for node in order:
             cluster.replace(node, binary)
         cluster.check(f"rolled {name}", level)
@@ -124,6 +165,8 @@ def roll(cluster, old, new):
     cluster.cannot_finish("n3 has release")
     cluster.start(2)
     cluster.settle()
+    cluster.cannot_finish("api has release")
+    cluster.replace(PROGRAM, new)
     cluster.check("rolled forward again", level)
 
     # A member that has announced the new version may be away. It learns the level on its return.
@@ -132,6 +175,7 @@ def roll(cluster, old, new):
     require(answer.returncode == 0, f"the upgrade can be finished: {answer.stdout}")
     cluster.start(2)
     cluster.settle()
+    cluster.replace(PROGRAM, new)
     cluster.check("finished", level + 1)
     return level + 1
 
@@ -140,6 +184,7 @@ def restart_all(cluster, level):
     for writer in cluster.writers:
         writer.ended = True
         writer.join()
+    cluster.program.end()
     require(cluster.stop() == [0, 0, 0], "all nodes stop cleanly")
     cluster.start_all()
     cluster.check("restarted all", level)
@@ -174,7 +219,7 @@ def refuse_old(cluster, old, new):
 
 
 def main():
-    old, new = map(os.path.abspath, sys.argv[1:])
+    old, new = (os.path.abspath(f"{folder}/tombolo") for folder in sys.argv[1:])
     folder = tempfile.mkdtemp(prefix="tombolo-upgrade-")
     print(f"the logs stay in {folder} if a check fails", flush=True)
     cluster = Cluster(old, folder)
@@ -184,6 +229,7 @@ def main():
             answer = cluster.run(0, "create", table, "--consistency", table)
             require(answer.returncode == 0, f"the table is created: {answer.stdout}")
         cluster.writers = [Writer(port, table) for port in cluster.ports for table in TABLES]
+        cluster.program.replace(old)
         cluster.settle()
         level = roll(cluster, old, new)
         restart_all(cluster, level)
