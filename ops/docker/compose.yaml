@@ -19,6 +19,8 @@ x-settings: &settings
   TOMBOLO_JOIN: node-1:7381,node-2:7381,node-3:7381
   TOMBOLO_EXPECT: "3"
   TOMBOLO_LISTEN: 0.0.0.0:7381
+  # The most that is lost if all nodes are killed. Raise it for more than some megabytes of data.
+  TOMBOLO_SNAPSHOT_EVERY: 1s
   # Change both before others can reach these ports.
   TOMBOLO_SECRET: ${TOMBOLO_SECRET:-only for trying out}
   TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-tombolo}
