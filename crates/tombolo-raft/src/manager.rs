@@ -218,7 +218,9 @@ impl Manager {
         };
         let members = self.members(metrics);
         let voters = members.iter().filter(|member| member.votes);
-        if 2 * voters.clone().filter(|member| member.up).count() > voters.count() {
+        let is_reached = |name: &String| *name == self.group.name || links.contains_key(name);
+        let reached = voters.clone().filter(|member| member.up && is_reached(&member.name));
+        if 2 * reached.count() > voters.count() {
             return Err("this node reaches a majority of the voters: nothing is lost".to_owned());
         }
         Ok(())
