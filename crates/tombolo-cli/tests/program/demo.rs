@@ -26,6 +26,8 @@ fn nobody_listens(base_port: u16) -> bool {
 fn all_steps_of_the_tour_succeed() {
     let base_port = free_ports(PORTS);
     let mut demo = demo(base_port, &["--tour"]);
+    // The limit of a wait is meant for one step, not for all.
+    (1..=10).for_each(|step| demo.wait_for_output(&format!("\n{step}. ")));
     let status = demo.wait();
     let output = demo.output();
     assert_eq!(status.code(), Some(0), "{output}");

@@ -162,7 +162,9 @@ async fn every_write_of_a_database_is_made_by_the_leader_and_can_be_restored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_resolves_and_undoes_conflicts() {
     let (nodes, _) = cluster(2).await;
-    let decides = declare(&nodes, "decides", &ordered()).await;
+    // With `last_writer_wins`, the leader might merge first, and alone have the ledger's entry.
+    let decides = Declaration { policy: Policy::Newest, ..ordered() };
+    let decides = declare(&nodes, "decides", &decides).await;
     let keeps = Declaration { policy: Policy::MergeOnly, ..ordered() };
     let keeps = declare(&nodes, "keeps", &keeps).await;
     cut_apart(&nodes[..1], &nodes[1..]);
