@@ -172,7 +172,6 @@ pub(crate) async fn declare(
 #[cfg(test)]
 mod tests {
     use super::{DeclarationChanges, Field, check_name, check_ttl};
-    use tombolo::Declaration;
 
     fn changes(fields: &[(Field, &str)]) -> DeclarationChanges {
         let mut changes = DeclarationChanges::default();
