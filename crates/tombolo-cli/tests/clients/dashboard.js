@@ -215,6 +215,7 @@ async function lookWithoutWriting(browser, problems, redis) {
   assert.equal(await page.getByRole("button").count(), 0, "a button that the user may not press");
   await page.goto(`${home}#/data?table=default`);
   await page.getByRole("button", { name: hostile }).click();
+  await page.getByRole("dialog").waitFor();
   assert.deepEqual(await page.getByRole("dialog").getByRole("button").allInnerTexts(), ["Close"]);
   await page.close();
 }
