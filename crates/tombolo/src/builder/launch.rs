@@ -304,7 +304,9 @@ fn distinct<T: PartialEq>(what: &'static str, values: Vec<T>) -> Result<Vec<T>, 
 
 /// Returns the name of the machine, with the port of `address`.
 fn default_name(address: &str) -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    // A hardened service does not see `/proc/sys`.
+    let files = ["/proc/sys/kernel/hostname", "/etc/hostname"];
+    let name = files.iter().find_map(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
     let name = name.trim();
     let host = if name.is_empty() { "node" } else { name };
     format!("{host}-{}", address.rsplit(':').next().unwrap_or_default())
