@@ -158,4 +158,8 @@ pub enum AdminError {
     /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),
+    /// The state of the cluster does not allow the end of an upgrade, or a recovery. The text has
+    /// the reason and the remedy.
+    #[error("{0}")]
+    Cluster(String),
 }

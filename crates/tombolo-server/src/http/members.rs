@@ -1,10 +1,9 @@
 //! HTTP handlers for members that will not return, and for the end of an upgrade.
 
 use axum::extract::Extension;
-use axum::http::StatusCode;
 
 use super::params::Call;
-use super::response::{self, Answer, ApiError, bad};
+use super::response::{self, Answer, bad};
 use super::rights::Caller;
 use super::view::{NameQuery, RecoverQuery, RecoveredView};
 use crate::operate::OperationError;
@@ -18,13 +17,11 @@ pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
     if !query.accept_loss {
         return Err(bad("a recovery may lose acknowledged writes; add accept_loss=true"));
     }
-    let outcome = caller.node().admin().recover().await;
-    let recovered = outcome.map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    let recovered = caller.node().admin().recover().await.map_err(OperationError::from)?;
     Ok(response::ok(&RecoveredView { recovered }))
 }
 
 pub(super) async fn finish_upgrade(Extension(caller): Extension<Caller>) -> Answer {
-    let outcome = caller.node().admin().finish_upgrade();
-    let level = outcome.map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    let level = caller.node().admin().finish_upgrade().map_err(OperationError::from)?;
     Ok(response::field("level", level))
 }

@@ -101,11 +101,10 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// The reason, with its remedy: a member in this node's status, even one that is down, has not
-    /// announced the new version, or this node has not joined, or cannot write. Nothing has
-    /// changed then.
-    pub fn finish_upgrade(self) -> Result<u16, String> {
-        self.node.engine().finish_upgrade()
+    /// [`AdminError::Cluster`]: a member in this node's status, even one that is down, has not
+    /// announced the new version, or this node has not joined, or cannot write.
+    pub fn finish_upgrade(self) -> Result<u16, AdminError> {
+        self.node.engine().finish_upgrade().map_err(AdminError::Cluster)
     }
 
     /// Recovers the strict tables after a majority of their voters is lost for good. This node
@@ -114,10 +113,10 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// The reason, with its remedy: the group has a majority, a linked node has a longer log, or
-    /// this node has none on its disk. Nothing has changed then.
-    pub async fn recover(self) -> Result<String, String> {
-        self.node.handle.strict.recover().await
+    /// [`AdminError::Cluster`]: the group has a majority, a linked node has a longer log, or this
+    /// node has none on its disk.
+    pub async fn recover(self) -> Result<String, AdminError> {
+        self.node.handle.strict.recover().await.map_err(AdminError::Cluster)
     }
 
     /// Returns true if the node has started with an empty data directory, and has not been synced
