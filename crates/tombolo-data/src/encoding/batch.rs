@@ -47,7 +47,8 @@ impl Batch {
         of_names += size_of_number(count);
         let has_room = (1..ENTRIES).contains(&self.entries) && self.bytes + length < BYTES;
         let new = Batch { first: id, entries: 0, bytes: HEADER + of_names, names };
-        let batch = if has_room { self } else { new };
+        // The id is lower than the first if that entry was removed, and the last id set back.
+        let batch = if has_room && self.first < id { self } else { new };
         let (own, elements) = if names == batch.names { (0, 3) } else { (of_names, count + 4) };
         let StreamId { ms, seq } = batch.first;
         let [ms, seq] = [id.ms.wrapping_sub(ms), id.seq.wrapping_sub(seq)].map(u64::cast_signed);

@@ -109,6 +109,9 @@ pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8
         id.into_iter().flatten().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
     };
     let mut copy = (name.to_vec(), value.to_vec());
+    if Section::Runs.has(name) {
+        copy.1 = encode(&Run { is_set: false, ..decode(value) }, Vec::new());
+    }
     change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || Section::Marks.has(name)));
     // The value of a run begins with its writer, and that of an entry with its run.
     let begins_with_id = Section::Runs.has(name) || Section::Entries.has(name);

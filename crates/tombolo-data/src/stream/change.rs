@@ -104,9 +104,12 @@ impl StreamMut<'_, '_> {
         let previous = self.head.last;
         let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
         let at = self.own_run();
-        let (run, Run { batch: open, .. }) = self.runs[at];
-        let batch = if self.len == 0 { Batch::default() } else { open }.with(id, fields.clone());
-        let link = Link { run, previous: id.back_to(previous), batch: id.back_to(batch.first) };
+        let batch = self.open_batch(at).with(id, fields.clone());
+        let link = Link {
+            run: self.runs[at].0,
+            previous: id.back_to(previous),
+            batch: id.back_to(batch.first),
+        };
         let mut value = encode(&link, Vec::with_capacity(128));
         let mut words = 0_usize;
         for word in fields {
@@ -135,6 +138,14 @@ impl StreamMut<'_, '_> {
             self.fold_runs()?;
         }
         Ok(id)
+    }
+
+    /// Returns the batch that the next entry of the run with the index `own` may join.
+    fn open_batch(&self, own: usize) -> Batch {
+        // Two islands must not fill one batch: it would grow beyond any limit of a trim.
+        let runs = if self.is_only_writer() { &self.runs[..] } else { &self.runs[own..=own] };
+        let latest = runs.iter().max_by_key(|(_, run)| run.last).filter(|_| self.len > 0);
+        latest.map(|(_, run)| run.batch).unwrap_or_default()
     }
 
     /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
@@ -196,10 +207,7 @@ impl StreamMut<'_, '_> {
             return Ok(0);
         }
         let stream = self.stream()?;
-        let count = match roughly.map(|most| stream.nth(excess.min(most))) {
-            Some(Some(kept)) => self.len - stream.ranks_of(kept.batch..=StreamId::MAX).len(),
-            _ => excess,
-        };
+        let count = roughly.map_or(excess, |most| self.start_of_batch(&stream, excess.min(most)));
         for entry in stream.records.range(stream.entry_ranks()).take(count) {
             self.editor.remove_known(entry.name())?;
             self.head.trimmed = self.head.trimmed.max(StreamId::ending(entry.name()));
@@ -209,6 +217,17 @@ impl StreamMut<'_, '_> {
             self.change_own_run(|_| ())?;
         }
         Ok(count)
+    }
+
+    /// Returns the index at which the batch of the entry with this index begins.
+    fn start_of_batch(&self, stream: &Stream, index: usize) -> usize {
+        let Some(entry) = stream.nth(index) else { return index };
+        if self.runs.len() == 1 {
+            return self.len - stream.ranks_of(entry.batch..=StreamId::MAX).len();
+        }
+        // After a split, any number of the other side's entries may lie within the batch.
+        let before = stream.range_back(StreamId::MIN..=entry.id).skip(1);
+        index - before.take_while(|other| other.batch == entry.batch).count()
     }
 
     /// Sets what [`Stream::last_id`] returns, and optionally [`Stream::entries_added`] and

@@ -324,6 +324,10 @@ fn an_approximate_trim_leaves_as_many_entries_as_in_redis() {
             let fields = format!("{name} {} n {number}", "x".repeat(size + n % 5));
             compare(format!("xadd {key} maxlen ~ 150 {id} {fields}"));
             compare(format!("xlen {key}"));
+            if n == 170 {
+                compare(format!("rename {key} moved"));
+                compare(format!("rename moved {key}"));
+            }
         }
         for trim in
             ["maxlen 140", "maxlen ~ 120", "minid ~ 90000", "maxlen ~ 0 limit 60", "maxlen ~ 0"]

@@ -262,6 +262,38 @@ fn after_a_split_a_group_delivers_the_entries_of_both_sides() {
 }
 
 #[test]
+fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
+    let servers = pair();
+    let mut clients = servers.each_ref().map(Server::connect);
+    cut(&servers);
+    for (first, client) in (1..).zip(&mut clients) {
+        let fill = format!("for id = {first}, 400, 2 do redis.call('xadd', 's', id, 'n', 1) end");
+        client.call(&format!("eval \"{fill}\" 0"));
+    }
+    heal(&servers);
+    whole(&servers);
+    until("both have all", || clients.iter_mut().all(|it| it.call("xlen s") == 400));
+    (0..4).for_each(|_| drop(clients[0].call("xtrim s maxlen ~ 10 limit 100")));
+    clients[0].ask("xlen s", ":10|");
+}
+
+#[test]
+fn watch_sees_the_delete_of_a_stream_of_which_a_split_has_left_only_a_group() {
+    let servers = pair();
+    let [mut one, mut two] = servers.each_ref().map(Server::connect);
+    one.ask("xadd s 1 n 1\r\nxgroup create s g 0", "$3|1-0|+OK|");
+    cut(&servers);
+    one.ask("del s", ":1|");
+    two.call("xreadgroup group g c streams s >");
+    heal(&servers);
+    whole(&servers);
+    until("both have merged", || one.call("exists s") == 1 && two.call("xlen s") == 0);
+    two.ask("watch s", "+OK|");
+    one.ask("del s", ":1|");
+    two.ask("multi\r\nset other 1\r\nexec", "+OK|+QUEUED|*-1|");
+}
+
+#[test]
 fn consumers_empty_a_stream_that_has_filled_its_table() {
     let servers = pair();
     let mut client = servers[0].connect();
