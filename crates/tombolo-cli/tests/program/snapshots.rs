@@ -367,3 +367,34 @@ fn a_client_that_stops_reading_a_backup_loses_it_and_stops_no_writer() {
     assert!(!answer.ends_with(b"\r\n0\r\n\r\n"), "the answer must not look complete");
     node.process.wait_for_output("a backup was given up");
 }
+
+#[test]
+fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("tables.backup");
+    let path = path.to_str().unwrap();
+    let old = Node::start("old", &[]);
+    old.wait_until_ready();
+    assert_eq!(old.call(&["TOMBOLO", "CREATE", "jobs", "INDEX", "7"]), ok());
+    assert_eq!(run(&old, &["set", "id", "100", "--table", "jobs"]).0, 0);
+    assert_eq!(run(&old, &["backup", path]).0, 0);
+    assert!(run(&old, &["backup", folder.path().to_str().unwrap()]).1.contains("is a folder"));
+
+    let nodes = crate::common::trio(&[]);
+    crate::common::wait_until_whole(&nodes);
+    let [one, two, three] = nodes;
+    let select = || {
+        let mut client = Client::connect(&two.resp(), crate::common::PATIENCE).unwrap();
+        assert_eq!(client.call(&["SELECT", "7"]).unwrap(), ok());
+        client
+    };
+    let mut early = select();
+    drop(three);
+    wait_until("n3 is away", || one.status().is_some_and(|it| it.unavailable == ["n3"]));
+    let (code, said) = run(&one, &["restore", path]);
+    assert!(code == 1 && said.contains("n3 is away"), "{said}");
+    wait_until("n3 is forgotten", || run(&one, &["forget", "n3"]).0 == 0);
+    assert_eq!(run(&one, &["restore", path]).0, 0);
+    wait_until("the early client is disconnected", || early.call(&["GET", "id"]).is_err());
+    assert_eq!(select().call(&["INCR", "id"]).unwrap(), Reply::Integer(101));
+}

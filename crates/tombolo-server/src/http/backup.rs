@@ -16,7 +16,7 @@ use super::response::{self, Answer, ApiError, bad};
 use super::state::ApiState;
 use super::stream::fallible_stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
-use crate::databases::{SETTINGS, USERS};
+use crate::databases::{NUMBERS, SETTINGS, USERS};
 use crate::operate;
 
 /// Streams a backup of all tables, or of one.
@@ -72,6 +72,17 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
+    let gives_numbers = tables.iter().any(|it| it.name == NUMBERS && it.added + it.changed > 0);
+    if dry_run
+        && gives_numbers
+        && let Some(away) = state.node.status().unavailable.pop()
+    {
+        let error = format!(
+            "the backup gives database numbers to tables, but {away} is away, and would give its \
+             clients other tables; start it, or run `tombolo forget {away}`"
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, error));
+    }
     Ok(response::ok(&RestoreView { dry_run, tables, down }))
 }
 

@@ -55,7 +55,7 @@ use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
-use self::numbering::save_numbers;
+use self::numbering::follow_numbers;
 use self::sentinel::Sentinel;
 use self::shared::Shared;
 use crate::accept::Failures;
@@ -126,7 +126,7 @@ pub async fn run(
 
     let mut connections = JoinSet::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
-    let _saving = AbortOnDropHandle::new(tokio::spawn(save_numbers(shared.node.clone())));
+    let _following = AbortOnDropHandle::new(tokio::spawn(follow_numbers(Arc::clone(&shared))));
     let watching = AbortOnDropHandle::new(tokio::spawn(watch_master(Arc::clone(&shared))));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");

@@ -1,6 +1,7 @@
 //! Database numbers that clients give to tables.
 
-use tombolo::Node;
+use std::sync::Arc;
+
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Filter, RawTable};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
@@ -50,7 +51,7 @@ impl Shared {
         let taken = |by: &str| {
             Failure::Other(format!(
                 "ERR the table is there, but database {database} is the table {by}: choose \
-                 another number"
+                 another number, or run `tombolo drop {by}` if nobody needs its keys"
             ))
         };
         let usual = usual_name(database);
@@ -88,6 +89,26 @@ impl Shared {
         }
     }
 
+    /// Closes the connections whose number has passed to another table, by a restore or at the end
+    /// of a split. Otherwise the clients of one database would use two tables.
+    fn close_renumbered(&self) {
+        let names = self.databases();
+        for client in self.registry.clients() {
+            let details = client.details();
+            let Some(number) = details.number else { continue };
+            let [was, is] = [&details.table, &names[usize::from(number)]];
+            // The clients of a dropped table keep getting errors, instead of an empty database.
+            if was != is && *is != usual_name(number) {
+                tracing::warn!(
+                    "closed the Redis connection of {}: database {number} is the table {is} now. \
+                     What it has written stays in the table {was}",
+                    client.address
+                );
+                client.kill();
+            }
+        }
+    }
+
     /// Waits until this node knows all assigned database numbers. Before it has joined its cluster,
     /// a number could resolve to the wrong table.
     pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
@@ -107,9 +128,9 @@ impl Shared {
     }
 }
 
-/// Saves the numbers whenever they change, until the node ends. A strict table survives a power
-/// cut, and without its number clients would get an empty database in its place.
-pub(super) async fn save_numbers(node: Node) -> Option<()> {
+/// Acts on every change of the numbers, until the node ends.
+pub(super) async fn follow_numbers(shared: Arc<Shared>) -> Option<()> {
+    let node = &shared.node;
     let mut events = node.events();
     let numbers = loop {
         match node.raw_table(NUMBERS) {
@@ -121,6 +142,9 @@ pub(super) async fn save_numbers(node: Node) -> Option<()> {
     numbers.writable().await.ok()?;
     let mut changes = numbers.watch_changes(Filter::All);
     loop {
+        shared.close_renumbered();
+        // A strict table survives a power cut, and without its number clients would get an empty
+        // database in its place.
         if let Err(error) = node.admin().save(NUMBERS).await {
             tracing::warn!("the database numbers are not saved: {error}");
         }

@@ -189,6 +189,8 @@ pub(crate) struct Details {
     pub(crate) library_version: String,
     pub(crate) protocol: Protocol,
     pub(crate) table: String,
+    /// The database number by which the table was selected, unless that was by its name.
+    pub(crate) number: Option<u8>,
     /// Numbers of subscriptions: to channels, patterns and shard channels.
     pub(crate) subscriptions: [usize; 3],
     /// Tracking settings, if the client has turned on CLIENT TRACKING.

@@ -231,7 +231,10 @@ impl Session {
 
     pub(crate) fn select(&mut self, Selected { table, number }: Selected) {
         self.number = number;
-        table.name().clone_into(&mut self.client.details().table);
+        let mut details = self.client.details();
+        table.name().clone_into(&mut details.table);
+        details.number = number;
+        drop(details);
         self.has_keys = has_keys(&table);
         self.writes.selects_another();
         if let Some(tracking) = &mut self.tracking {
