@@ -40,6 +40,9 @@ pub(crate) fn write_whole<T>(
     path: &Path,
     fill: impl FnOnce(&mut BufWriter<File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
+    if path.is_dir() {
+        bail!("{} is a folder. Name a file", path.display());
+    }
     let mut unfinished = path.as_os_str().to_owned();
     // Write next to the final file, because a rename cannot cross file systems.
     unfinished.push(".unfinished");

@@ -29,10 +29,11 @@ const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Runs `tombolo certs`.
 pub fn run(args: &CertsArgs) -> Exit {
-    print_line(match &args.command {
+    let said = match &args.command {
         CertsCommand::Init => init(&args.dir)?,
         CertsCommand::Issue(issued) => issue(&args.dir, issued)?,
-    });
+    };
+    said.lines().for_each(print_line);
     Ok(ExitCode::SUCCESS)
 }
 

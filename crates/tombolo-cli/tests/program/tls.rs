@@ -11,7 +11,9 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 fn certs(dir: &Path, words: &[&str]) -> bool {
     let mut command = tombolo();
     command.arg("certs").args(words).arg("--dir").arg(dir);
-    command.status().unwrap().success()
+    let output = command.output().unwrap();
+    assert!(!output.stdout.contains(&b'?'), "a line break is printed as `?`: {output:?}");
+    output.status.success()
 }
 
 fn curl(arguments: &[&str]) -> String {
