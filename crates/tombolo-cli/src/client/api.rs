@@ -177,8 +177,7 @@ impl Api {
 /// Converts an address from an operator into one that can be dialled. Accepts a URL, and the
 /// wildcard address that a node may listen on.
 pub fn dialled(written: &str) -> String {
-    let unwrapped = written.strip_prefix("http://").or(written.strip_prefix("https://"));
-    let address = unwrapped.unwrap_or(written).trim_end_matches('/');
+    let address = written.strip_prefix("http://").unwrap_or(written).trim_end_matches('/');
     // A node can listen on the wildcard address, but not every system can dial it.
     if let Some(port) = address.strip_prefix("0.0.0.0:") {
         return format!("127.0.0.1:{port}");

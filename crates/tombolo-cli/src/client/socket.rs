@@ -73,6 +73,9 @@ fn clear(error: io::Error) -> io::Error {
 
 /// Connects to a node at `address` (HOST:PORT).
 pub(super) fn connect(address: &str, timeout: Duration) -> io::Result<Socket> {
+    if address.starts_with("https://") {
+        return Err(io::Error::other("write HOST:PORT, and ask for TLS by --ca FILE or --tls"));
+    }
     connect_with(address, timeout, TRUST.get())
 }
 
