@@ -104,7 +104,7 @@ impl StreamMut<'_, '_> {
         let previous = self.head.last;
         let id = self.new_id(id).filter(|id| *id > previous).ok_or(TransactionError::IdTooLow)?;
         let at = self.own_run();
-        let batch = self.open_batch(at).with(id, fields.clone());
+        let batch = self.open_batch().with(id, fields.clone());
         let link = Link {
             run: self.runs[at].0,
             previous: id.back_to(previous),
@@ -140,12 +140,12 @@ impl StreamMut<'_, '_> {
         Ok(id)
     }
 
-    /// Returns the batch that the next entry of the run with the index `own` may join.
-    fn open_batch(&self, own: usize) -> Batch {
-        // Two islands must not fill one batch: it would grow beyond any limit of a trim.
-        let runs = if self.is_only_writer() { &self.runs[..] } else { &self.runs[own..=own] };
-        let latest = runs.iter().max_by_key(|(_, run)| run.last).filter(|_| self.len > 0);
-        latest.map(|(_, run)| run.batch).unwrap_or_default()
+    /// Returns the batch that the next entry may join.
+    fn open_batch(&self) -> Batch {
+        let latest = self.runs.iter().map(|(_, run)| run).max_by_key(|run| run.last);
+        // Two islands must not fill one batch: it could grow beyond the limit of a trim.
+        let is_open = |run: &&Run| self.len > 0 && (self.has_written(run) || self.is_only_writer());
+        latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
     }
 
     /// Keeps the ids that a group has passed from reaching it again, after the last id was lowered.
