@@ -11,6 +11,7 @@ mod limits;
 mod names;
 mod purity;
 mod references;
+mod saving;
 mod source;
 mod surface;
 mod words;
@@ -69,6 +70,7 @@ pub fn run() -> Result<ExitCode> {
             violations.extend(habits::check(file, &code));
             violations.extend(words::check_rust(file, &code));
             violations.extend(purity::check(file, &code));
+            violations.extend(saving::check(file, &code));
         }
     }
     // Sorted by place, because the checks run one after the other over all files.

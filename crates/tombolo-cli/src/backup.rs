@@ -2,12 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
+use tombolo_disk::NewFile;
 use tombolo_server::http::view::RestoreView;
 
 use crate::args::{BackupArgs, RestoreArgs};
@@ -35,40 +35,29 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Lets `fill` write a file, which gets the name `path` only once it is complete.
+/// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
 pub(crate) fn write_whole<T>(
     path: &Path,
-    fill: impl FnOnce(&mut BufWriter<File>) -> anyhow::Result<T>,
+    fill: impl FnOnce(&mut BufWriter<&File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
         bail!("{} is a folder. Name a file", path.display());
     }
-    let mut unfinished = path.as_os_str().to_owned();
-    // Write next to the final file, because a rename cannot cross file systems.
-    unfinished.push(".unfinished");
-    let unfinished = Path::new(&unfinished);
     let failed = |error: io::Error| {
-        let file = unfinished.display();
+        let file = path.display();
         anyhow!(
             "cannot write {file}: {error}. Name a file in a folder that exists and has room, where \
              you may write"
         )
     };
-    // Only the owner may read the file, because it holds the cluster's data.
-    let options = File::options().read(true).write(true).create_new(true).mode(0o600).clone();
-    // A leftover could have other permissions, or be a link to another file.
-    let _ = std::fs::remove_file(unfinished);
-    let mut out = BufWriter::with_capacity(1 << 20, options.open(unfinished).map_err(failed)?);
+    let new = NewFile::create(path).map_err(failed)?;
+    let mut out = BufWriter::with_capacity(1 << 20, new.file());
     let filled = fill(&mut out);
     // Flush first: a download would report a file error as an error of the node.
-    let written = out.flush().map_err(failed).and(filled).and_then(|result| {
-        // Without this sync, a power failure could leave an incomplete file under the final name.
-        out.get_ref().sync_all().map_err(failed)?;
-        std::fs::rename(unfinished, path).map_err(failed)?;
-        Ok(result)
-    });
-    // An incomplete file is useless. If removing it fails, too, the first error matters more.
-    written.inspect_err(|_| _ = std::fs::remove_file(unfinished))
+    let result = out.flush().map_err(failed).and(filled)?;
+    drop(out);
+    new.keep().map_err(failed)?;
+    Ok(result)
 }
 
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.

@@ -1,8 +1,8 @@
 //! `tombolo certs`: a private certificate authority, for clusters that have no other.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,6 +12,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use tombolo_disk::NewFile;
 use tombolo_tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
@@ -40,7 +41,7 @@ pub fn run(args: &CertsArgs) -> Exit {
 fn init(dir: &Path) -> anyhow::Result<String> {
     let key = KeyPair::generate()?;
     let authority = authority()?.self_signed(&key)?;
-    let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
+    let made = tombolo_disk::create_dir(dir, 0o755);
     made.with_context(|| format!("cannot make {}", dir.display()))?;
     write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &authority.pem())?;
     Ok(format!(
@@ -143,9 +144,13 @@ fn write_pair(key: &Path, pair: &KeyPair, certificate: &Path, text: &str) -> any
 
 /// Writes a new file, and fails if it exists: an overwritten key could not be recovered.
 fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
-    let mut options = File::options();
-    options.write(true).create_new(true).mode(mode);
-    let written = options.open(file).and_then(|mut file| file.write_all(text.as_bytes()));
+    let written = NewFile::create(file).and_then(|new| {
+        new.file().set_permissions(Permissions::from_mode(mode))?;
+        new.file().write_all(text.as_bytes())?;
+        // Only one process can claim the name.
+        File::create_new(file)?;
+        new.keep()
+    });
     written
         .with_context(|| format!("cannot write {}; an old one is never replaced", file.display()))
 }

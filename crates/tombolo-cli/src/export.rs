@@ -44,7 +44,7 @@ pub fn run(args: &ExportArgs) -> Exit {
     let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
     let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
         download(&mut client, out)?;
-        let mut file = out.get_ref();
+        let mut file = *out.get_ref();
         file.rewind()?;
         summarize(file).context("the export is not kept")
     })?;
@@ -55,7 +55,7 @@ pub fn run(args: &ExportArgs) -> Exit {
     Ok(ExitCode::SUCCESS)
 }
 
-fn download(client: &mut Client, out: &mut BufWriter<File>) -> anyhow::Result<()> {
+fn download(client: &mut Client, out: &mut BufWriter<&File>) -> anyhow::Result<()> {
     if let Some(error) = client.call(&["REPLCONF", "capa", "eof", "rdb-only", "1"])?.error() {
         bail!("the node refuses the export: {error}");
     }

@@ -3,8 +3,8 @@
 use crate::rules::Charter;
 use crate::types::Seat;
 use crate::versions::IDENTITY;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -37,9 +37,9 @@ impl Directory {
         let mut bytes =
             postcard::to_extend(&(seat, charter), IDENTITY.to_vec()).map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
-        let temporary = self.0.join("identity.tmp");
-        create_private(&temporary)?.write_all(&bytes)?;
-        rename_durably(&temporary, &self.0.join("identity"))?;
+        tombolo_disk::save(&self.0.join("identity"), &bytes)?;
+        // Only a new seat has the marker.
+        let _ = fs::remove_file(self.0.join("identity.tmp"));
         let Some(previous) = previous else { return Ok(()) };
         let is_older =
             |path: &PathBuf| path.is_dir() && *path != previous && *path != self.of(seat);
@@ -54,12 +54,8 @@ impl Directory {
     /// Creates the directory of a new seat.
     pub(crate) fn create(&self, seat: Seat) -> io::Result<PathBuf> {
         let dir = self.of(seat);
-        let mut builder = fs::DirBuilder::new();
-        #[cfg(unix)]
-        std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-        builder.recursive(true).create(&dir)?;
-        create_private(&self.0.join("identity.tmp"))?;
-        dir.ancestors().skip(1).take(2).try_for_each(|above| File::open(above)?.sync_all())?;
+        tombolo_disk::create_dir(&dir, 0o700)?;
+        tombolo_disk::save(&self.0.join("identity.tmp"), &[])?;
         Ok(dir)
     }
 
@@ -80,21 +76,6 @@ fn checksum(bytes: &[u8]) -> [u8; 8] {
 
 fn paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
-}
-
-/// Creates a file that only its owner can read.
-pub(crate) fn create_private(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.read(true).write(true).create(true).truncate(true).open(path)
-}
-
-/// Gives a file its name. A power cut leaves the whole file under it, or the one that was there.
-pub(crate) fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    File::open(from)?.sync_all()?;
-    fs::rename(from, to)?;
-    to.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
 /// Runs work on a thread that may block.

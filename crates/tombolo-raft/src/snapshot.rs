@@ -1,11 +1,11 @@
 //! Snapshots: a version, the host's state, its place in the log, and a checksum of all.
 
-use crate::directory::{create_private, rename_durably};
 use crate::types::Meta;
 use crate::versions::SNAPSHOT;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use tombolo_disk::NewFile;
 use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes at the end of a snapshot: the end of the state, and the checksum of all before.
@@ -22,15 +22,8 @@ impl<T: Read + Write + Seek + Send + Sync> Medium for T {}
 /// The bytes of a snapshot.
 pub(crate) struct Snapshot {
     bytes: Box<dyn Medium>,
-    /// The path of a file that is removed with this value, unless it is kept.
-    temporary: Option<PathBuf>,
-}
-
-impl Drop for Snapshot {
-    fn drop(&mut self) {
-        // Half a snapshot is useless, and would keep its space on a disk that may be full.
-        self.temporary.iter().for_each(|path| _ = std::fs::remove_file(path));
-    }
+    /// The file, until it is kept.
+    temporary: Option<NewFile>,
 }
 
 /// Hashes and counts what is written through it.
@@ -52,10 +45,9 @@ impl<W: Write> Write for Hashing<W> {
 impl Snapshot {
     /// Begins an empty snapshot: in `dir`, or in memory.
     pub(crate) fn create(dir: Option<&Path>) -> io::Result<Snapshot> {
-        let temporary =
-            dir.map(|dir| dir.join(format!("snapshot-{:x}.tmp", rand::random::<u64>())));
+        let temporary = dir.map(|dir| NewFile::create(&dir.join("snapshot"))).transpose()?;
         let bytes: Box<dyn Medium> = match &temporary {
-            Some(path) => Box::new(create_private(path)?),
+            Some(new) => Box::new(new.file().try_clone()?),
             None => Box::new(Cursor::new(Vec::new())),
         };
         Ok(Snapshot { bytes, temporary })
@@ -129,8 +121,7 @@ impl Snapshot {
 
     /// Makes this the snapshot of its directory, if it has one.
     pub(crate) fn keep(&mut self) -> io::Result<()> {
-        let Some(path) = &self.temporary else { return Ok(()) };
-        rename_durably(path, &path.with_file_name("snapshot"))
+        self.temporary.take().map_or(Ok(()), NewFile::keep)
     }
 }
 

@@ -8,15 +8,16 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 17] = [
+const ARROWS: [(&str, &[&str]); 18] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
     ("tombolo-store", &["tombolo-core", "tombolo-data"]),
     ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
     ("tombolo-discovery", &[]),
+    ("tombolo-disk", &[]),
     ("tombolo-status", &["tombolo-core", "tombolo-data"]),
-    ("tombolo-raft", &["tombolo-status"]),
+    ("tombolo-raft", &["tombolo-disk", "tombolo-status"]),
     ("tombolo-tls", &["tombolo-status"]),
     (
         "tombolo",
@@ -27,12 +28,16 @@ const ARROWS: [(&str, &[&str]); 17] = [
             "tombolo-store",
             "tombolo-status",
             "tombolo-discovery",
+            "tombolo-disk",
             "tombolo-raft",
             "tombolo-tls",
         ],
     ),
-    ("tombolo-server", &["tombolo", "tombolo-data", "tombolo-redis", "tombolo-tls"]),
-    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-redis", "tombolo-tls"]),
+    (
+        "tombolo-server",
+        &["tombolo", "tombolo-data", "tombolo-disk", "tombolo-redis", "tombolo-tls"],
+    ),
+    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-disk", "tombolo-redis", "tombolo-tls"]),
     (
         "tombolo-sim",
         &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],
@@ -180,8 +185,8 @@ mod tests {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
-              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-redis, \
-              tombolo-tls."]
+              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-disk, \
+              tombolo-redis, tombolo-tls."]
         );
         assert_eq!(
             check_with("tombolo-core", "[dependencies]\n\ntombolo-wire = { path = \"x\" }\n"),

@@ -46,11 +46,7 @@ impl Disk for Directory {
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn File>> {
-        let mut options = fs::File::options();
-        options.write(true).create(true).truncate(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        Ok(Box::new(options.open(self.path(name))?))
+        Ok(Box::new(tombolo_disk::create_private(&self.path(name))?))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn File>> {

@@ -8,8 +8,8 @@ use crate::engine::Engine;
 use crate::mesh::link::Link;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
 use tombolo_core::{Incarnation, JoinState};
@@ -54,15 +54,7 @@ pub(crate) fn read_level(file: &Path) -> Result<u16, String> {
 
 /// Writes the level, so that a power cut leaves either the old or the new one.
 fn keep(dir: &Path, level: u16) -> io::Result<()> {
-    let temporary = dir.join(FILE).with_extension("tmp");
-    let mut options = File::options();
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.write(true).create(true).truncate(true).open(&temporary)?;
-    writeln!(file, "{level}")?;
-    file.sync_all()?;
-    fs::rename(temporary, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
+    tombolo_disk::save(&dir.join(FILE), format!("{level}\n").as_bytes())
 }
 
 /// Returns the level that finishes an upgrade, given the release of each member by its name.

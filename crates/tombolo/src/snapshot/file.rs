@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use tombolo_core::{Declaration, Epochs, Incarnation, Member, Message, SyncBody, TableId};
+use tombolo_disk::NewFile;
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// File name ending of snapshots.
@@ -72,39 +73,9 @@ pub(super) fn path_of(dir: &Path, table: &str) -> PathBuf {
     dir.join(name)
 }
 
-/// Creates a file that only its owner can read, because it holds the cluster's data.
-pub(super) fn create_private(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    options.open(path)
-}
-
-/// Creates a directory that only its owner can enter, with those above it.
-pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
-    let mut builder = std::fs::DirBuilder::new();
-    builder.recursive(true);
-    #[cfg(unix)]
-    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder.create(path)
-}
-
-/// Guard that removes a temporary file when dropped. A file that was renamed is not affected.
-struct Temporary(PathBuf);
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        // Half a snapshot is useless, and would keep its space on a disk that may be full.
-        let _ = std::fs::remove_file(&self.0);
-    }
-}
-
 /// A snapshot that is being written. It has a temporary name until it is complete and on disk.
 pub(super) struct Unfinished {
-    path: PathBuf,
-    temporary: Temporary,
-    file: File,
+    new: NewFile,
     writer: Writer,
     out: Vec<u8>,
     written: u64,
@@ -113,22 +84,21 @@ pub(super) struct Unfinished {
 impl Unfinished {
     pub(super) fn create(path: PathBuf, header: &Header) -> io::Result<Unfinished> {
         // The table's part of the name has no dot, so this replaces only the ending.
-        let temporary = Temporary(path.with_extension("snapshot.tmp"));
-        let file = create_private(&temporary.0)?;
+        let new = NewFile::create_as(path.with_extension("snapshot.tmp"), path)?;
         let mut out = Vec::new();
         let mut writer = Writer::new(Content::Snapshot, &mut out);
         let header = postcard::to_stdvec(header).map_err(io::Error::other)?;
         writer.raw().extend_from_slice(&header);
         // The header is not a message, so it has a block of its own.
         writer.end_block(&mut out);
-        Ok(Unfinished { path, temporary, file, writer, out, written: 0 })
+        Ok(Unfinished { new, writer, out, written: 0 })
     }
 
     pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
         tombolo_wire::encode_message(self.writer.raw(), message);
         self.writer.settle(&mut self.out);
         // Write each finished block at once, so that at most one is held in memory.
-        self.file.write_all(&self.out)?;
+        self.new.file().write_all(&self.out)?;
         self.written += self.out.len() as u64;
         self.out.clear();
         Ok(())
@@ -137,16 +107,8 @@ impl Unfinished {
     /// Completes the snapshot, which then replaces the previous one. Returns its size in bytes.
     pub(super) fn finish(mut self) -> io::Result<u64> {
         self.writer.end(&mut self.out);
-        self.file.write_all(&self.out)?;
-        // The content must be on disk before the name is. Otherwise a power cut could leave an
-        // empty file in the place of the previous snapshot.
-        self.file.sync_all()?;
-        drop(self.file);
-        std::fs::rename(&self.temporary.0, &self.path)?;
-        if let Some(dir) = self.path.parent() {
-            // Sync the directory, or a power cut could bring back the previous file.
-            File::open(dir)?.sync_all()?;
-        }
+        self.new.file().write_all(&self.out)?;
+        self.new.keep()?;
         Ok(self.written + self.out.len() as u64)
     }
 }

@@ -70,7 +70,7 @@ struct State {
 impl Keeper {
     /// Locks the directory for this node.
     pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<Keeper> {
-        file::create_private_dir(&dir)?;
+        tombolo_disk::create_dir(&dir, 0o700)?;
         let lock = lock(&dir)?;
         let shown = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
         Ok(Keeper {
@@ -257,7 +257,7 @@ fn declared(engine: &Engine, table: &SharedTable) -> Option<(Message, Vec<tombol
 
 /// Locks the directory. Waits a while for the previous process to end.
 fn lock(dir: &Path) -> io::Result<File> {
-    let file = file::create_private(&dir.join("lock"))?;
+    let file = tombolo_disk::create_private(&dir.join("lock"))?;
     let since = Instant::now();
     loop {
         // The system releases the lock of a process that ends, even if it is killed.

@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs::OpenOptions;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
@@ -96,24 +93,7 @@ impl AclFile {
     /// Replaces the content of the file. Only its owner can read it, because it has hashes of
     /// passwords.
     pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
-        let mut name = self.path.clone().into_os_string();
-        // The temporary file is in the same directory, because a rename cannot cross file systems.
-        name.push(format!(".tmp-{}", std::process::id()));
-        let new = PathBuf::from(name);
-        // Remove any leftover of an earlier attempt: its permissions may let others read it.
-        let _ = fs::remove_file(&new);
-        let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new);
-        let written = written.and_then(|mut file| {
-            file.write_all(&lines(users))?;
-            // Sync before the rename, so that a crash leaves either the old file or the complete
-            // new one.
-            file.sync_all()?;
-            fs::rename(&new, &self.path)
-        });
-        if written.is_err() {
-            let _ = fs::remove_file(&new);
-        }
-        written
+        tombolo_disk::save(&self.path, &lines(users))
     }
 }
 

@@ -1,0 +1,53 @@
+//! Files are written through `tombolo-disk`, so that no flush can be forgotten.
+
+use crate::tidy::{File, Violation};
+
+/// The calls that make a file, a directory or a name.
+const CALLS: [&str; 8] = [
+    "fs::write",
+    "fs::copy",
+    "fs::rename",
+    "fs::create_dir",
+    "DirBuilder",
+    "File::create(",
+    "File::options",
+    "OpenOptions",
+];
+
+/// Beginnings of the paths that may use them.
+const EXEMPT: [&str; 4] = [
+    "crates/tombolo-disk/",
+    // The log appends to its files. Its tests cut the power at every step.
+    "crates/tombolo-raft/src/log/",
+    // These files are thrown away, or are part of a build.
+    "crates/tombolo-cli/src/demo/",
+    "crates/tombolo-cli/src/manual.rs",
+];
+
+/// Checks a Rust file. `code` is the text without comments and literals.
+pub fn check(file: &File, code: &str) -> Vec<Violation> {
+    let path = &file.path;
+    let ships = path.starts_with("crates/") && path.contains("/src/") && !path.contains("/tests");
+    if !ships || EXEMPT.iter().any(|exempt| path.starts_with(exempt)) {
+        return Vec::new();
+    }
+    let writes = |line: &str| CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
+    let lines = (1..).zip(code.lines().take_while(|line| *line != "mod tests {"));
+    let violation = |(number, _)| {
+        Violation::new(path, number, "a power cut may undo this", "Use the crate `tombolo-disk`")
+    };
+    lines.filter(|(_, line)| writes(line)).map(violation).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_tests_write_files_by_themselves() {
+        let code = "NewFile::create(a);\nFile::create(a);\nmod tests {\nfs::write(a, b);";
+        let file = File { path: "crates/tombolo/src/a.rs".to_owned(), text: code.to_owned() };
+        let lines: Vec<usize> = check(&file, code).iter().map(|it| it.line).collect();
+        assert_eq!(lines, [2]);
+    }
+}
