@@ -12,7 +12,7 @@ import time
 
 import redis
 
-from nodes import Nodes, wait_for
+from nodes import Nodes, server_name, wait_for
 
 DATABASES = [0, 1, 9]
 # Capital words are sent as they are. The others are drawn by `word`. A server refuses those commands
@@ -184,8 +184,8 @@ def move(args, folder, nodes, started):
 
 def move_back(args, folder, nodes, started):
     """Loads an export into another server, and compares that with the source."""
-    subprocess.check_call([nodes.binary, "export", f"{folder}/back.rdb", "--resp",
-                           f"127.0.0.1:{nodes.ports[2]}"])
+    subprocess.check_call([nodes.binary, "export", f"{folder}/back.rdb", "--for", server_name(args.back),
+                           "--resp", f"127.0.0.1:{nodes.ports[2]}"])
     port = args.port + 51
     started.append(subprocess.Popen(
         [args.back, "--port", str(port), "--save", "", "--dbfilename", "back.rdb",
@@ -204,7 +204,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=20)
     parser.add_argument("--consistency", default="ordered")
     parser.add_argument("--options", default="", help="for the server: --options='--active-replica yes'")
-    parser.add_argument("--back", help="a server of Redis 7.4 or later, which loads an export at the end")
+    parser.add_argument("--back", help="a server that loads an export at the end")
     parser.add_argument("--port", type=int, default=22000)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:

@@ -7,6 +7,12 @@ import time
 import urllib.request
 
 
+def server_name(program):
+    """Returns the name of a Redis or Valkey, as `tombolo export --for` takes it."""
+    product, _, version = subprocess.check_output([program, "--version"], text=True).split()[:3]
+    return f"{product}-{version.removeprefix('v=')}"
+
+
 def wait_for(holds, what, seconds=60):
     """Waits until `holds()` is true. Returns the time waited, in seconds."""
     start = time.monotonic()

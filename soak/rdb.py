@@ -11,7 +11,7 @@ import tempfile
 
 import redis
 
-from nodes import Nodes, wait_for
+from nodes import Nodes, server_name, wait_for
 
 FAR = 9_000_000_000_000
 LIBRARY = "#!lua name=shop\nredis.register_function('one', function() return 1 end)"
@@ -52,7 +52,7 @@ def server(program, folder, port, file=None):
             process.wait()
 
 
-def fill(port, is_for_redis_7):
+def fill(port):
     """Writes every type in every encoding that the server has."""
     numbers = [sign * (2**bits + step) for bits in (3, 7, 12, 15, 23, 31, 62)
                for sign in (1, -1) for step in (-1, 0)]
@@ -73,10 +73,8 @@ def fill(port, is_for_redis_7):
                 run("HSET", name, *(word for value in values for word in (value, value)))
             for at, value in enumerate(values):
                 run("SET", f"string:{kind}:{at}", value, *["PXAT", FAR + at] * (at % 2))
-                # Later servers refuse Redis 7's encoding of this size in a stream.
-                if is_for_redis_7 or not isinstance(value, bytes) or len(value) != 16_378:
-                    run("XADD", f"stream:{kind}", f"{1 + at // 3}-{at % 3}", "f", value,
-                        *[value, at] * (at % 5 == 0))
+                run("XADD", f"stream:{kind}", f"{1 + at // 3}-{at % 3}", "f", value,
+                    *[value, at] * (at % 5 == 0))
                 if at % 2:
                     attempt(client, "HPEXPIREAT", f"expiring:{kind}", FAR + at, "FIELDS", 1, value)
             fill_groups(run, f"stream:{kind}")
@@ -156,18 +154,14 @@ def check(args, folder, nodes, file):
         print(f"{file}: NOT IMPORTED: {imported.stdout}")
         return False
     exported = f"{folder}/export.rdb"
-    ways = [[nodes.binary, "export", exported, "--resp", f"127.0.0.1:{nodes.ports[0]}"],
-            ["redis-cli", "-p", str(nodes.ports[1]), "--rdb", exported]]
-    for command in ways:
-        subprocess.run(command, check=True, capture_output=True)
-        with server(args.back or args.server, folder, port, exported):
-            after = content(port)
-        os.remove(exported)
-        differing = [key for key in before | after if before.get(key) != after.get(key)]
-        for key in differing[:3]:
-            print(f"{key}:\n  before {str(before.get(key))[-700:]}\n  after  {str(after.get(key))[-700:]}")
-        if differing:
-            break
+    back = args.back or args.server
+    subprocess.run([nodes.binary, "export", exported, "--for", server_name(back),
+                    "--resp", f"127.0.0.1:{nodes.ports[0]}"], check=True)
+    with server(back, folder, port, exported):
+        after = content(port)
+    differing = [key for key in before | after if before.get(key) != after.get(key)]
+    for key in differing[:3]:
+        print(f"{key}:\n  before {str(before.get(key))[-700:]}\n  after  {str(after.get(key))[-700:]}")
     print(f"{file}: {len(differing)} of {len(before) - 1} keys differ")
     return not differing
 
@@ -183,8 +177,7 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         if not args.files:
             with server(args.server, folder, args.port + 50) as own:
-                version = subprocess.check_output([args.back or args.server, "--version"])
-                fill(args.port + 50, b"Redis server v=7." in version)
+                fill(args.port + 50)
                 args.files = [shutil.copy(f"{own}/dump.rdb", f"{folder}/made.rdb")]
         nodes = Nodes(args.binary, folder, args.port, count=2)
         try:

@@ -132,7 +132,7 @@ pub enum Command {
     /// Copies the data of Redis, Valkey or KeyDB: from an RDB file, or from a running server, which
     /// it then follows until Ctrl-C.
     Import(ImportArgs),
-    /// Writes the numbered databases and the functions into an RDB file, which Redis loads.
+    /// Writes the numbered databases and the functions into an RDB file for Redis or Valkey.
     Export(ExportArgs),
 }
 

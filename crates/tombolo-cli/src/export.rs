@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tombolo_redis::rdb::{Entry, ReadError, Reader};
-use tombolo_server::resp::LEFT_OUT;
+use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, ReadError, Reader};
 
 use crate::backup::write_whole;
 use crate::client::{Client, NodeAddress};
@@ -25,9 +24,17 @@ const PATIENCE: Duration = Duration::from_secs(120);
 pub struct ExportArgs {
     /// File to write. An existing file is replaced once the export is complete.
     pub file: PathBuf,
+    /// The server that is to load the file, such as redis-7.0, valkey-9.1 or keydb. A name without
+    /// a version stands for the newest [default: the encodings of Redis 7.4].
+    #[arg(long = "for", value_name = "SERVER", value_parser = known_server)]
+    pub server: Option<String>,
     /// The node to ask.
     #[command(flatten)]
     pub node: NodeAddress,
+}
+
+fn known_server(name: &str) -> Result<String, &'static str> {
+    name.parse::<Dialect>().map(|_| name.to_owned())
 }
 
 /// The content of an exported file.
@@ -43,7 +50,7 @@ struct Summary {
 pub fn run(args: &ExportArgs) -> Exit {
     let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
     let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
-        download(&mut client, out)?;
+        download(&mut client, args.server.as_deref(), out)?;
         let mut file = *out.get_ref();
         file.rewind()?;
         summarize(file).context("the export is not kept")
@@ -52,11 +59,23 @@ pub fn run(args: &ExportArgs) -> Exit {
     let file = args.file.display();
     print_line(format!("{} in {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
     left_out.iter().for_each(|note| print_line(format!("left out: {note}")));
+    if args.server.is_none() {
+        print_line(
+            "the file has the encodings of Redis 7.4. Valkey and other versions may not start from \
+             it: name your server, as in --for valkey-9.1",
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-fn download(client: &mut Client, out: &mut BufWriter<&File>) -> anyhow::Result<()> {
-    if let Some(error) = client.call(&["REPLCONF", "capa", "eof", "rdb-only", "1"])?.error() {
+fn download(
+    client: &mut Client,
+    server: Option<&str>,
+    out: &mut BufWriter<&File>,
+) -> anyhow::Result<()> {
+    let mut options = vec!["REPLCONF", "capa", "eof", "rdb-only", "1"];
+    options.extend(server.into_iter().flat_map(|name| ["rdb-for", name]));
+    if let Some(error) = client.call(&options)?.error() {
         bail!("the node refuses the export: {error}");
     }
     client.send(&["SYNC"])?;

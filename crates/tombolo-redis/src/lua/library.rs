@@ -15,6 +15,9 @@ use crate::protocol;
 /// Time that a library has to register its functions, as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);
 
+/// Error of a library that takes longer.
+const TIMEOUT: &str = "ERR FUNCTION LOAD timeout";
+
 /// Maximum number of functions in a library.
 const FUNCTIONS: usize = 1_024;
 
@@ -56,13 +59,22 @@ impl Library {
         let limits = Limits::new(meter, Some(LONGEST_LOAD), &|| false);
         let load =
             || with_engine(&limits, source.len(), |engine| functions_of(engine, header.body));
-        let functions = limits.with_growing_memory(load).flatten().map_err(|text| {
-            if text.contains(TIME_IS_OVER) { "ERR FUNCTION LOAD timeout".to_owned() } else { text }
-        })?;
+        let functions = limits
+            .with_growing_memory(load)
+            .flatten()
+            .map_err(|text| if text.contains(TIME_IS_OVER) { TIMEOUT.to_owned() } else { text })?;
         if functions.is_empty() {
             return Err("ERR No functions registered".to_owned());
         }
         Ok(Library { name: header.name, functions })
+    }
+
+    /// Returns true if a valid library does not load without `server`, Valkey's name for `redis`.
+    pub(crate) fn needs_name_server(source: &[u8]) -> bool {
+        let Ok(Header { body, .. }) = Header::parse(source) else { return false };
+        let without_name = [b"#!lua name=trial\nlocal server;", body].concat();
+        // A time limit that is missed on a busy machine says nothing about the library.
+        Library::load(&without_name, None).is_err_and(|error| error != TIMEOUT)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Writing values. Their items are passed twice: counts come before the things that they count.
 
+use super::dialect::Dialect;
 use super::format::{form, version};
 use super::item::Item;
 use super::output::{write_length, write_string};
@@ -8,6 +9,7 @@ use super::stream_encode::{Counts, StreamEncoder};
 /// The result of the first pass over the items of a value.
 #[derive(Default)]
 pub(super) struct Outline {
+    dialect: Dialect,
     /// `None` while there is no item.
     form: Option<u8>,
     count: u64,
@@ -17,6 +19,10 @@ pub(super) struct Outline {
 }
 
 impl Outline {
+    pub(super) fn new(dialect: Dialect) -> Outline {
+        Outline { dialect, ..Outline::default() }
+    }
+
     pub(super) fn add(&mut self, item: Item<'_>) {
         self.count += 1;
         self.form = Some(match item {
@@ -26,11 +32,11 @@ impl Outline {
             Item::Scored(..) => form::SORTED_SET,
             Item::Field(_, _, expires) => {
                 self.first_expiry = self.first_expiry.into_iter().chain(expires).min();
-                if self.first_expiry.is_some() { form::HASH_WITH_EXPIRY } else { form::HASH }
+                self.first_expiry.and(self.dialect.expiring_hash).unwrap_or(form::HASH)
             }
             Item::Stream(item) => {
                 self.stream.add(item);
-                form::STREAM_WITH_ACTIVITY
+                self.dialect.stream()
             }
         });
     }
@@ -38,6 +44,16 @@ impl Outline {
     /// The form of the value. `None` if it has no items.
     pub(super) fn form(&self) -> Option<u8> {
         self.form
+    }
+
+    /// Returns true if fields have expiries that the dialect cannot hold.
+    pub(super) fn loses_expiries(&self) -> bool {
+        self.first_expiry.is_some() && self.dialect.expiring_hash.is_none()
+    }
+
+    /// The time to which the expiries of the fields are relative, if the form has one.
+    fn base_of_expiries(&self) -> Option<u64> {
+        self.first_expiry.filter(|_| self.form == Some(form::HASH_WITH_EXPIRY))
     }
 
     /// The oldest version that the value can be marked with. Servers refuse newer ones than theirs.
@@ -51,13 +67,13 @@ impl Outline {
 
     /// Writes what comes between the form and the items.
     pub(super) fn begin(self, out: &mut Vec<u8>) -> Encoder {
-        out.extend(self.first_expiry.iter().flat_map(|first| first.to_le_bytes()));
+        out.extend(self.base_of_expiries().iter().flat_map(|first| first.to_le_bytes()));
         match self.form {
             Some(form::STRING) => {}
-            Some(form::STREAM_WITH_ACTIVITY) => write_length(out, self.stream.nodes),
+            Some(form) if form == self.dialect.stream() => write_length(out, self.stream.nodes),
             _ => write_length(out, self.count),
         }
-        Encoder { outline: self, stream: StreamEncoder::default() }
+        Encoder { stream: StreamEncoder::new(self.dialect), outline: self }
     }
 }
 
@@ -78,12 +94,15 @@ impl Encoder {
                 out.extend(score.to_le_bytes());
             }
             Item::Field(name, value, expires) => {
-                if let Some(first) = self.outline.first_expiry {
+                if let Some(first) = self.outline.base_of_expiries() {
                     // Expiries are stored relative to the first, plus one. 0 stands for none.
                     write_length(out, expires.map_or(0, |at| at - first + 1));
                 }
                 write_string(out, name);
                 write_string(out, value);
+                if self.outline.form == Some(form::HASH_WITH_PLAIN_EXPIRY) {
+                    out.extend(expires.unwrap_or(u64::MAX).to_le_bytes());
+                }
             }
             Item::Stream(item) => self.stream.add(item, &self.outline.stream, out),
         }

@@ -11,6 +11,7 @@ pub(super) type Sum = Digest<'static, u64, Table<16>>;
 pub(super) mod version {
     /// The first whose files end with a checksum.
     pub(crate) const CHECKSUM: u16 = 5;
+    pub(crate) const REDIS_5: u16 = 9;
     pub(crate) const REDIS_7_0: u16 = 10;
     /// The last that both Redis and Valkey read.
     pub(crate) const REDIS_7_2: u16 = 11;

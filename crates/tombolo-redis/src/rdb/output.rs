@@ -1,5 +1,6 @@
 //! Writing strings, lengths, and the elements of listpacks.
 
+use super::dialect::Dialect;
 use super::format::PACKED_END;
 use crate::protocol::parse_i64;
 
@@ -40,13 +41,17 @@ pub(super) fn write_length(out: &mut Vec<u8>, length: u64) {
 }
 
 /// The elements of a listpack that is being built.
-#[derive(Default)]
 pub(super) struct Listpack {
+    dialect: Dialect,
     bytes: Vec<u8>,
     count: usize,
 }
 
 impl Listpack {
+    pub(super) fn new(dialect: Dialect) -> Listpack {
+        Listpack { dialect, bytes: Vec::new(), count: 0 }
+    }
+
     pub(super) fn number(&mut self, number: i64) {
         match number {
             0..0x80 => self.push(&[number as u8], &[]),
@@ -70,8 +75,9 @@ impl Listpack {
         self.bytes.extend_from_slice(content);
         // The size follows in digits of 7 bits. All but the first have their highest bit set.
         let size = prefix.len() + content.len();
-        // Redis 7 begins 16,383 and 2,097,151 with a needless 0, and accepts nothing else.
-        let width = 1 + [127, 16_382, 2_097_150].iter().filter(|most| size > **most).count();
+        let early = usize::from(self.dialect.pads_sizes);
+        let limits = [127, 16_383 - early, 2_097_151 - early];
+        let width = 1 + limits.iter().filter(|most| size > **most).count();
         for place in 0..width {
             let digit = (size >> (7 * (width - 1 - place))) as u8 & 0x7f;
             self.bytes.push(if place == 0 { digit } else { digit | 0x80 });

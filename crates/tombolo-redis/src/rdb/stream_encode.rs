@@ -2,6 +2,8 @@
 
 use tombolo_data::StreamId;
 
+use super::dialect::Dialect;
+use super::format::form;
 use super::item::StreamItem;
 use super::output::{Listpack, write_length, write_string};
 use super::stream_decode::SAME_NAMES;
@@ -58,9 +60,9 @@ struct Node {
 }
 
 impl Node {
-    fn new(base: StreamId, fields: &[&[u8]]) -> Node {
+    fn new(base: StreamId, fields: &[&[u8]], dialect: Dialect) -> Node {
         let names = fields.iter().step_by(2).map(|name| name.to_vec()).collect();
-        Node { base, names, count: 0, entries: Listpack::default() }
+        Node { base, names, count: 0, entries: Listpack::new(dialect) }
     }
 
     fn add(&mut self, id: StreamId, fields: &[&[u8]]) {
@@ -82,10 +84,10 @@ impl Node {
         self.count += 1;
     }
 
-    fn write(self, out: &mut Vec<u8>) {
+    fn write(self, dialect: Dialect, out: &mut Vec<u8>) {
         write_length(out, 16);
         write_raw_id(out, self.base);
-        let mut head = Listpack::default();
+        let mut head = Listpack::new(dialect);
         head.number(self.count);
         // No entry is deleted.
         head.number(0);
@@ -136,6 +138,7 @@ impl Group {
 /// A stream that is being written, after the number of its nodes.
 #[derive(Default)]
 pub(super) struct StreamEncoder {
+    dialect: Dialect,
     room: Room,
     length: u64,
     first: Option<StreamId>,
@@ -144,30 +147,40 @@ pub(super) struct StreamEncoder {
 }
 
 impl StreamEncoder {
+    pub(super) fn new(dialect: Dialect) -> StreamEncoder {
+        StreamEncoder { dialect, ..StreamEncoder::default() }
+    }
+
     pub(super) fn add(&mut self, item: StreamItem<'_>, counts: &Counts, out: &mut Vec<u8>) {
         match item {
             StreamItem::Entry { id, fields } => {
                 if self.room.take(fields) {
                     self.flush(out);
                 }
-                self.node.get_or_insert_with(|| Node::new(id, fields)).add(id, fields);
+                self.node
+                    .get_or_insert_with(|| Node::new(id, fields, self.dialect))
+                    .add(id, fields);
                 self.first.get_or_insert(id);
                 self.length += 1;
             }
             StreamItem::Head { last, max_deleted, added } => {
                 self.flush(out);
                 write_length(out, self.length);
-                for id in [last, self.first.unwrap_or_default(), max_deleted] {
-                    write_id(out, id);
+                write_id(out, last);
+                if self.dialect.stream() >= form::STREAM_WITH_COUNTS {
+                    write_id(out, self.first.unwrap_or_default());
+                    write_id(out, max_deleted);
+                    write_length(out, added);
                 }
-                write_length(out, added);
                 write_length(out, counts.groups);
             }
             StreamItem::Group { name, last_delivered, read } => {
                 self.flush(out);
                 write_string(out, name);
                 write_id(out, last_delivered);
-                write_length(out, read.unwrap_or(u64::MAX));
+                if self.dialect.stream() >= form::STREAM_WITH_COUNTS {
+                    write_length(out, read.unwrap_or(u64::MAX));
+                }
                 self.group = Some(Group::default());
             }
             StreamItem::Consumer { name, seen, active, .. } => {
@@ -176,7 +189,9 @@ impl StreamEncoder {
                 let consumer = group.consumers.element();
                 write_string(consumer, name);
                 consumer.extend(seen.to_le_bytes());
-                consumer.extend(active.unwrap_or(u64::MAX).to_le_bytes());
+                if self.dialect.stream() >= form::STREAM_WITH_ACTIVITY {
+                    consumer.extend(active.unwrap_or(u64::MAX).to_le_bytes());
+                }
                 group.claims = Some(List::default());
             }
             StreamItem::Pending { id, delivered, deliveries, .. } => {
@@ -193,7 +208,7 @@ impl StreamEncoder {
     /// Writes the node or the group that was begun last.
     pub(super) fn flush(&mut self, out: &mut Vec<u8>) {
         if let Some(node) = self.node.take() {
-            node.write(out);
+            node.write(self.dialect, out);
         }
         if let Some(mut group) = self.group.take() {
             group.end_consumer();

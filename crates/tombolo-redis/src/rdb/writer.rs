@@ -5,19 +5,27 @@ use std::io::{self, Write};
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 
+use super::dialect::Dialect;
 use super::encode::Outline;
 use super::format::{CHECKSUM, Sum, opcode, version};
 use super::item::each_item;
 use super::output::{write_length, write_string};
+use crate::lua::Library;
+
+/// Name of the notes in a file that each say what the file lacks.
+pub const LEFT_OUT: &str = "tombolo-left-out";
 
 /// Bytes that are gathered before they are written.
 const CHUNK: usize = 64 << 10;
 
 /// A file that is being written. Its methods fail only if the sink does.
 ///
-/// The file has the version of Redis 7.2, so that Valkey loads it too. That version has no hashes
-/// whose fields expire: only Redis 7.4 and later load a file with one, and the others refuse it.
+/// A server does not start from a file with anything that it cannot read. So that is left out, with
+/// a note of the name [`LEFT_OUT`].
 pub struct Writer<W> {
+    dialect: Dialect,
+    /// The number of hashes that were written without the expiries of their fields.
+    without_expiries: u64,
     sink: W,
     sum: Sum,
     buffer: Vec<u8>,
@@ -28,9 +36,16 @@ pub struct Writer<W> {
 #[expect(clippy::missing_errors_doc, reason = "the type says it for all methods")]
 impl<W: Write> Writer<W> {
     /// Begins a file.
-    pub fn new(sink: W) -> Writer<W> {
-        let buffer = format!("REDIS{:04}", version::REDIS_7_2).into_bytes();
-        Writer { sink, sum: CHECKSUM.digest(), buffer, database: None }
+    pub fn new(sink: W, dialect: Dialect) -> Writer<W> {
+        let buffer = dialect.header().into_bytes();
+        Writer {
+            dialect,
+            without_expiries: 0,
+            sink,
+            sum: CHECKSUM.digest(),
+            buffer,
+            database: None,
+        }
     }
 
     /// Adds a note about the file. Servers ignore those whose name they do not know.
@@ -42,7 +57,14 @@ impl<W: Write> Writer<W> {
     }
 
     /// Adds a library of functions.
-    pub fn library(&mut self, source: &[u8]) -> io::Result<()> {
+    pub fn library(&mut self, name: &[u8], source: &[u8]) -> io::Result<()> {
+        let note = |why| format!("library {}: {why}", name.escape_ascii());
+        if self.dialect.version < version::REDIS_7_0 {
+            return self.aux(LEFT_OUT, &note("that server has no functions"));
+        }
+        if !self.dialect.has_name_server && Library::needs_name_server(source) {
+            return self.aux(LEFT_OUT, &note("it says `server`, where Redis knows only `redis`"));
+        }
         self.buffer.push(opcode::LIBRARY);
         write_string(&mut self.buffer, source);
         self.settle()
@@ -50,12 +72,13 @@ impl<W: Write> Writer<W> {
 
     /// Adds a key with its value and expiry. The databases may come in any order.
     pub fn key(&mut self, database: u8, name: &[u8], value: &Value<'_>) -> io::Result<()> {
-        let mut outline = Outline::default();
+        let mut outline = Outline::new(self.dialect);
         each_item(value, &mut |item| {
             outline.add(item);
             io::Result::Ok(())
         })?;
         let Some(form) = outline.form() else { return Ok(()) };
+        self.without_expiries += u64::from(outline.loses_expiries());
         let out = &mut self.buffer;
         if self.database.replace(database) != Some(database) {
             out.push(opcode::DATABASE);
@@ -78,6 +101,10 @@ impl<W: Write> Writer<W> {
 
     /// Ends the file with its checksum.
     pub fn finish(mut self) -> io::Result<()> {
+        if let count @ 1.. = self.without_expiries {
+            let note = format!("the expiries of fields in {count} hashes: that server has none");
+            self.aux(LEFT_OUT, &note)?;
+        }
         self.buffer.push(opcode::END);
         self.sum.update(&self.buffer);
         self.buffer.extend(self.sum.finalize().to_le_bytes());

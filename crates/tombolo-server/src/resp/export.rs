@@ -9,16 +9,14 @@ use tombolo::backup::BackupError;
 use tombolo::raw::{RawTable, TableCapture, cluster_time};
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
+use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::{REDIS_VERSION, rdb};
+use tombolo_redis::rdb::{self, Dialect, LEFT_OUT};
 
 use super::libraries::{LIBRARIES, Loaded};
 use super::shared::{Shared, random_id};
 use crate::databases::has_keys;
-
-/// Name of the notes in an exported file that each say what the file lacks.
-pub const LEFT_OUT: &str = "tombolo-left-out";
 
 /// Number of keys after which the next table has its turn.
 const KEYS: usize = 512;
@@ -36,6 +34,7 @@ pub(crate) struct Request {
     /// True if the client expects no commands after the file.
     pub(crate) wants_only_file: bool,
     pub(crate) wants_only_functions: bool,
+    pub(crate) dialect: Dialect,
     /// The export that the connection has yet to send.
     pub(crate) pieces: Option<Pieces>,
 }
@@ -49,7 +48,11 @@ struct Export {
 }
 
 /// Begins an export, which a thread writes as fast as the pieces are taken.
-pub(crate) async fn begin(shared: &Shared, only_functions: bool) -> Result<Pieces, Failure> {
+pub(crate) async fn begin(
+    shared: &Shared,
+    only_functions: bool,
+    dialect: Dialect,
+) -> Result<Pieces, Failure> {
     let place = Semaphore::try_acquire_owned(Arc::clone(&shared.exports)).map_err(|_| {
         Failure::other("ERR too many exports are being sent: try again when one has ended")
     })?;
@@ -65,7 +68,7 @@ pub(crate) async fn begin(shared: &Shared, only_functions: bool) -> Result<Piece
     // The thread ends with the connection, because its next write fails then.
     tokio::task::spawn_blocking(move || {
         let _place = place;
-        if let Err(error) = export.write(&mut Sink(&sender)) {
+        if let Err(error) = export.write(dialect, &mut Sink(&sender)) {
             let _ = sender.blocking_send(Err(error));
         }
     });
@@ -112,16 +115,18 @@ fn given_up(error: BackupError) -> io::Error {
 
 impl Export {
     /// Writes the file between two marks. No value can contain the mark, because it is random.
-    fn write(mut self, sink: &mut Sink<'_>) -> io::Result<()> {
+    fn write(mut self, dialect: Dialect, sink: &mut Sink<'_>) -> io::Result<()> {
         let mark = random_id();
         sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
-        let mut file = rdb::Writer::new(&mut *sink);
+        let mut file = rdb::Writer::new(&mut *sink, dialect);
         file.aux("redis-ver", REDIS_VERSION)?;
         file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
         self.left_out.iter().try_for_each(|note| file.aux(LEFT_OUT, note))?;
         if let Some(mut libraries) = self.libraries {
             let library = |name: &[u8], value: &Value<'_>| match value {
-                Value::String(record) => file.library(&Loaded::parse(name, record.bytes()).source),
+                Value::String(record) => {
+                    file.library(name, &Loaded::parse(name, record.bytes()).source)
+                }
                 _ => Ok(()),
             };
             write_keys(&mut libraries, usize::MAX, library)?;

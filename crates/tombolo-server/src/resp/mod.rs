@@ -63,7 +63,6 @@ use crate::databases::{DEFAULT_TABLE, open};
 use crate::socket::Socket;
 
 pub use activity::Activity;
-pub use export::LEFT_OUT;
 pub use sentinel::{Address, SentinelPort};
 pub use settings::Settings;
 

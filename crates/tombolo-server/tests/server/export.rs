@@ -5,8 +5,8 @@ use std::io::{BufReader, Read};
 use std::time::Duration;
 
 use serde_json::json;
-use tombolo_redis::rdb::{Entry, Item, ReadError, Reader};
-use tombolo_server::resp::{LEFT_OUT, Settings};
+use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader};
+use tombolo_server::resp::Settings;
 
 use crate::support::redis::{Redis, is_wanted};
 use crate::support::{Client, Server, cut, heal, pair, server, strict_trio, until, whole};
@@ -269,4 +269,36 @@ fn a_dump_after_a_split_skips_no_entry_that_a_group_has_yet_to_deliver() {
     assert_eq!(other.call("xpending s g"), json!([1, "2-1", "2-1", [["ada", "1"]]]));
     let read = other.call("xreadgroup group g bob count 1 streams s >");
     assert_eq!(read, json!([["s", [["1-1", ["from", "two"]]]]]));
+}
+
+#[test]
+fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.ask("hset h a 1 b 2", ":2|");
+    client.call("hpexpireat h 4000000000000 fields 1 a");
+    client.call("xadd log 1-1 a 1");
+    client.call("xgroup create log all 0");
+    client.call("xreadgroup group all ada streams log >");
+    let library = LIBRARY.replace("redis", "server");
+    client.command(&[b"function", b"load", library.as_bytes()]);
+    assert_eq!(client.line(), "$4");
+    let whole = export(&mut server.connect());
+    for (name, has_expiry, has_library) in [
+        ("redis-6.2", false, false),
+        ("redis-7.0.15", false, false),
+        ("redis-7.4", true, false),
+        ("valkey-8.1", false, true),
+        ("valkey", true, true),
+    ] {
+        let mut client = server.connect();
+        client.ask(&format!("replconf rdb-for {name}"), "+OK|");
+        let file = export(&mut client);
+        let [hash, log] = ["h", "log"].map(|key| (0, key.to_owned()));
+        assert_eq!(file.keys[&log].1.last(), whole.keys[&log].1.last(), "{name}");
+        assert_eq!(file.keys[&hash] == whole.keys[&hash], has_expiry, "{name}");
+        assert_eq!(file.libraries == whole.libraries, has_library, "{name}");
+        assert_eq!(file.left_out.len(), usize::from(!has_expiry) + usize::from(!has_library));
+    }
+    server.connect().refused("replconf rdb-for redis-4.0", &["Redis 5 or later"]);
 }

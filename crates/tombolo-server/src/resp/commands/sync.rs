@@ -27,6 +27,10 @@ fn replconf(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             (b"capa", ability) => request.knows_mark |= ability == b"eof",
             (b"rdb-only", flag @ (b"0" | b"1")) => request.wants_only_file = flag == b"1",
             (b"rdb-filter-only", b"functions") => request.wants_only_functions = true,
+            (b"rdb-for", server) => {
+                let dialect = quoted(server, 128).parse();
+                request.dialect = dialect.map_err(|why| Failure::Other(format!("ERR {why}")))?;
+            }
             _ => {
                 let option = quoted(&option, 128);
                 return Err(Failure::Other(format!("ERR Unrecognized REPLCONF option: {option}")));
@@ -49,7 +53,8 @@ async fn sync(session: &mut Session, _: Args<'_>, _: &mut Reply) -> Done {
              rdb-only 1; use `tombolo export`, or `redis-cli --rdb` of Redis 6.2 or later",
         ));
     }
-    let pieces = export::begin(&session.shared, session.export.wants_only_functions).await?;
+    let export::Request { wants_only_functions, dialect, .. } = session.export;
+    let pieces = export::begin(&session.shared, wants_only_functions, dialect).await?;
     session.export.pieces = Some(pieces);
     Ok(())
 }

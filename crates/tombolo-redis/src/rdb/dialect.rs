@@ -1,0 +1,94 @@
+//! The differences between the servers that read a file.
+
+use std::str::FromStr;
+
+use super::format::{form, version};
+
+/// The encodings that one server reads. It is parsed from a name such as `redis-7.0` or
+/// `valkey-9.1.0`. A name without a version stands for the newest.
+///
+/// The default leaves nothing out, and has the encodings of Redis 7.4.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dialect {
+    /// The version that a file is marked with.
+    pub(super) version: u16,
+    /// The form of a hash whose fields expire. `None` if the server has no such hashes.
+    pub(super) expiring_hash: Option<u8>,
+    /// True if the sizes 16,383 and 2,097,151 in a listpack begin with a needless 0. Each server
+    /// takes the other way for damage.
+    pub(super) pads_sizes: bool,
+    /// True if Lua has the name `server` besides `redis`.
+    pub(super) has_name_server: bool,
+}
+
+impl Default for Dialect {
+    fn default() -> Dialect {
+        Dialect { has_name_server: true, ..Dialect::of_redis((7, 4)) }
+    }
+}
+
+impl Dialect {
+    fn of_redis(release: (u16, u16)) -> Dialect {
+        Dialect {
+            version: match release {
+                (..7, _) => version::REDIS_5,
+                (7, ..2) => version::REDIS_7_0,
+                // Later releases read their own forms under this version too.
+                _ => version::REDIS_7_2,
+            },
+            expiring_hash: (release >= (7, 4)).then_some(form::HASH_WITH_EXPIRY),
+            pads_sizes: release < (8, 8),
+            has_name_server: false,
+        }
+    }
+
+    fn of_valkey(release: (u16, u16)) -> Dialect {
+        let has_own_forms = release >= (9, 0);
+        Dialect {
+            version: if has_own_forms { version::VALKEY_9 } else { version::REDIS_7_2 },
+            expiring_hash: has_own_forms.then_some(form::HASH_WITH_PLAIN_EXPIRY),
+            pads_sizes: release < (9, 1),
+            has_name_server: true,
+        }
+    }
+
+    /// The first bytes of a file.
+    pub(super) fn header(self) -> String {
+        match self.version {
+            ..version::VALKEY_9 => format!("REDIS{:04}", self.version),
+            _ => format!("VALKEY{:03}", self.version),
+        }
+    }
+
+    /// The form of a stream.
+    pub(super) fn stream(self) -> u8 {
+        match self.version {
+            ..version::REDIS_7_0 => form::STREAM,
+            version::REDIS_7_0 => form::STREAM_WITH_COUNTS,
+            _ => form::STREAM_WITH_ACTIVITY,
+        }
+    }
+}
+
+impl FromStr for Dialect {
+    type Err = &'static str;
+
+    fn from_str(name: &str) -> Result<Dialect, &'static str> {
+        let (product, release) = match name.split_once('-') {
+            Some((product, number)) => (product, release_of(number)),
+            None => (name, Some((u16::MAX, 0))),
+        };
+        match (product.to_ascii_lowercase().as_str(), release) {
+            ("redis", Some(release @ (5.., _))) => Ok(Dialect::of_redis(release)),
+            ("valkey", Some(release @ (7.., _))) => Ok(Dialect::of_valkey(release)),
+            ("keydb", Some((5.., _))) => Ok(Dialect::of_redis((6, 2))),
+            _ => Err("name Redis 5 or later, Valkey or KeyDB, as in redis-7.0 or valkey-9.1"),
+        }
+    }
+}
+
+/// Returns the first two numbers of a version. Both are needed, because encodings change with each.
+fn release_of(text: &str) -> Option<(u16, u16)> {
+    let mut numbers = text.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
