@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 
 use super::args::ImportArgs;
 use super::deadlines::Deadlines;
+use super::failover::FailoverWatch;
 use super::feed::{self, Offsets, Step};
 use super::link::{self, Snapshot};
 use super::load;
@@ -28,6 +29,8 @@ const TICK: Duration = Duration::from_millis(20);
 const IN_STEP: Duration = Duration::from_millis(250);
 /// Time without progress after which the end waits no longer for a source that does not answer.
 const STALL: Duration = Duration::from_secs(5);
+
+const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
 type Snapshots = Receiver<anyhow::Result<Snapshot>>;
 
@@ -47,6 +50,7 @@ pub(super) fn run(
     has_written: &mut bool,
 ) -> anyhow::Result<()> {
     source.check_rights()?;
+    let failover = &mut FailoverWatch::start(source.another());
     let snapshots = link::start(&source.address);
     let mut snapshot = snapshots.recv()??;
     let mut interrupt = None;
@@ -71,7 +75,8 @@ pub(super) fn run(
         let steps = feed::start(writes, survey.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
         let replay = Replay::new(source, target, args.merge, deadlines, survey.left_out, start);
-        let mut follower = Follower { replay, steps, held: None, offsets, marks, writes: 0 };
+        let mut follower =
+            Follower { replay, steps, held: None, offsets, marks, failover, writes: 0 };
         let end = follower.run(&snapshots, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
@@ -109,6 +114,7 @@ struct Follower<'a> {
     held: Option<Step>,
     offsets: Arc<Offsets>,
     marks: Marks,
+    failover: &'a mut FailoverWatch,
     /// The number of writes that were applied.
     writes: u64,
 }
@@ -121,7 +127,9 @@ impl Follower<'_> {
             }
             self.turn()?;
         }
-        let goal = self.replay.source.mark().map_or(self.end(), |mark| mark.offset.max(self.end()));
+        // An old connection may lead to a server that has since passed the address on.
+        let mark = self.replay.source.another().mark();
+        let goal = mark.map_or(self.end(), |mark| mark.offset.max(self.end()));
         say("ending: waiting for the last writes. Another Ctrl-C gives them up");
         let mut moved = Instant::now();
         while self.replay.complete() < goal {
@@ -136,7 +144,10 @@ impl Follower<'_> {
                 bail!("the source is gone, and its last writes are missing: {}", self.state());
             }
         }
+        // Two looks, because a Sentinel that hears nothing connects again from time to time.
+        self.failover.check().context(NOT_DONE)?;
         self.look_for_writers();
+        self.failover.check().context(NOT_DONE)?;
         Ok(End::Finished)
     }
 
@@ -161,7 +172,8 @@ impl Follower<'_> {
     fn turn(&mut self) -> anyhow::Result<()> {
         self.marks.advance(self.replay.offset);
         self.replay.time = self.marks.time;
-        show(|| self.state());
+        let danger = if self.failover.is_safe() { "" } else { "; see the last warning" };
+        show(|| self.state() + danger);
         if self.marks.is_answered
             && let Err(error) = self.replay.fetch()
         {

@@ -7,6 +7,7 @@
 mod args;
 mod compare;
 mod deadlines;
+mod failover;
 mod feed;
 mod follow;
 mod key;

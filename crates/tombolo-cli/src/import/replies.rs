@@ -38,6 +38,26 @@ pub(super) fn databases(info: &Reply) -> impl Iterator<Item = u64> {
     text(info).lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok())
 }
 
+/// The address of the server's primary, by the reply to INFO. `None` unless it is a replica.
+pub(super) fn primary(info: &Reply) -> Option<String> {
+    field(info, "role").filter(|role| *role == "slave")?;
+    Some(address(field(info, "master_host")?, field(info, "master_port")?))
+}
+
+/// The addresses of the server's replicas, by the reply to INFO. An import has no port, and is not
+/// among them.
+pub(super) fn replicas(info: &Reply) -> impl Iterator<Item = String> {
+    text(info).lines().filter_map(|line| {
+        let (_, parts) = line.strip_prefix("slave")?.split_once(':')?;
+        let part = |name: &str| parts.split(',').find_map(|part| part.strip_prefix(name));
+        Some(address(part("ip=")?, part("port=").filter(|port| *port != "0")?))
+    })
+}
+
+fn address(host: &str, port: &str) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 /// Makes a value of the replies to DUMP and to a command whose result counts from `base`.
 pub(super) fn dump(value: &Reply, expiry: &Reply, base: u64) -> Option<Dump> {
     let expires = match expiry {

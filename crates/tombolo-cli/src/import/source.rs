@@ -118,6 +118,12 @@ impl Source {
                 address.host_port
             ))
         })?;
+        if replies::field(&info, "sentinel_masters").is_some() {
+            bail!(Misuse(format!(
+                "{} is a Sentinel. Import the primary, whose address is in its INFO",
+                address.host_port
+            )));
+        }
         let version = replies::field(&info, "redis_version").unwrap_or_default();
         source.name = match replies::field(&info, "valkey_version") {
             Some(version) => format!("Valkey {version}"),
@@ -134,6 +140,12 @@ impl Source {
     /// Makes a connection for another thread.
     pub(super) fn another(&self) -> Source {
         Source { address: self.address.clone(), client: None, name: self.name.clone(), ..*self }
+    }
+
+    /// Makes a connection to another server that has the same users, such as a replica.
+    pub(super) fn neighbour(&self, host_port: &str) -> Source {
+        let address = Address { host_port: host_port.to_owned(), ..self.address.clone() };
+        Source { address, ..self.another() }
     }
 
     /// Returns the replies, which may be errors.
@@ -164,7 +176,8 @@ impl Source {
         if let Some(error) = replies.iter().filter_map(Reply::error).find(is_refusal) {
             bail!(Misuse(format!(
                 "the source answers: {error}\nThe import needs the rights +@read +info +time \
-                 +multi +exec +select +command +psync +replconf +ping +function|list ~*"
+                 +multi +exec +select +command +psync +replconf +ping +function|list \
+                 +pubsub|numsub ~*"
             )));
         }
         Ok(())

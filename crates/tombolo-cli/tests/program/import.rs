@@ -48,6 +48,37 @@ impl Redis {
         Redis { address: format!("127.0.0.1:{port}"), folder, process }
     }
 
+    /// Starts a replica, and waits until it has the data.
+    fn replica(&self) -> Redis {
+        let replica = Redis::start_on(free_ports(1), &["--replicaof", "127.0.0.1", self.port()]);
+        replica.process.wait_for_output("Finished with success");
+        replica
+    }
+
+    /// Starts a Sentinel that decides alone, and waits until it listens to this server.
+    fn sentinel(&self) -> Redis {
+        let folder = tempfile::tempdir().unwrap();
+        let port = free_ports(1);
+        let lines = format!("port {port}\nsentinel monitor shop 127.0.0.1 {} 1\n", self.port());
+        std::fs::write(folder.path().join("conf"), lines).unwrap();
+        let mut command = Command::new("redis-server");
+        command.args(["conf", "--sentinel", "--bind", "127.0.0.1"]).current_dir(folder.path());
+        let process = Process::start(command);
+        wait_until("it listens", || !self.run("PUBSUB CHANNELS").elements().is_empty());
+        Redis { address: format!("127.0.0.1:{port}"), folder, process }
+    }
+
+    fn port(&self) -> &str {
+        self.address.split_once(':').unwrap().1
+    }
+
+    /// The name of this server for `tombolo export --for`.
+    fn name(&self) -> String {
+        let Reply::Bulk(Some(info)) = self.run("INFO server") else { panic!("no text") };
+        let version = info.lines().find_map(|line| line.strip_prefix("redis_version:"));
+        format!("redis-{}", version.unwrap())
+    }
+
     fn url(&self) -> String {
         format!("redis://{}", self.address)
     }
@@ -284,7 +315,7 @@ fn a_broken_link_loses_no_write_and_a_restarted_source_deletes_nothing() {
     let before = content(&node.resp());
     redis.process.signal(Signal::KILL);
     redis.process.wait();
-    let _empty = Redis::start_on(redis.address[10..].parse().unwrap(), &[]);
+    let _empty = Redis::start_on(redis.port().parse().unwrap(), &[]);
     assert_eq!(import.wait().code(), Some(1));
     assert_eq!(content(&node.resp()), before);
 }
@@ -334,6 +365,33 @@ fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
     import(&url("mover:p%40ss"), &node, &[&options[..], &["--compare"]].concat(), 0);
 }
 
+#[test]
+fn an_import_is_not_done_while_clients_may_write_to_another_server() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let replica = redis.replica();
+    let node = node(&[]);
+    let begin = |source: &Redis| follow(&source.url(), &node.resp(), &["--flush"]);
+    let is_refused = |import, why| assert!(finish(import, 1).contains(why), "{why}");
+
+    let watched = begin(&redis);
+    let sentinel = redis.sentinel();
+    is_refused(watched, "Sentinels watch the source");
+    assert!(import(&sentinel.url(), &node, &[], 2).contains("is a Sentinel"));
+    drop(sentinel);
+
+    let [unaware, demoted] = [(); 2].map(|()| begin(&redis));
+    replica.run("REPLICAOF NO ONE");
+    unaware.wait_for_output("has become a primary");
+    is_refused(unaware, "do not move");
+    redis.run(&format!("REPLICAOF 127.0.0.1 {}", replica.port()));
+    demoted.wait_for_output("is not the primary");
+    finish(demoted, 1);
+
+    let orphan = begin(&replica);
+    drop(replica);
+    finish(orphan, 1);
+}
+
 /// Increments a key at the current address until it is told to stop. Returns the number of replies.
 fn count_on(address: &Mutex<String>, is_over: &AtomicBool) -> i64 {
     let mut count = 0;
@@ -359,13 +417,19 @@ fn the_move_of_the_guide_loses_no_write_of_a_client() {
     redis.fill();
     let guide = include_str!("../../../../docs/from/redis.md");
     let mut steps = guide.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+    let replica = redis.replica();
+    let sentinel = redis.sentinel();
     let old = redis.url();
+    let server = redis.name();
     let folder = tempfile::tempdir().unwrap();
     let mut step = || {
-        let line = steps.next().unwrap().replace("tombolo", env!("CARGO_BIN_EXE_tombolo"));
+        let line = steps
+            .next()
+            .unwrap()
+            .replace("tombolo", concat!("exec ", env!("CARGO_BIN_EXE_tombolo")));
         let mut shell = Command::new("sh");
-        shell.args(["-c", &format!("exec {line}")]).env("OLD", &old).env("NEW", nodes[1].resp());
-        shell.current_dir(folder.path());
+        shell.args(["-c", &line]).env("OLD", &old).env("NEW", nodes[1].resp());
+        shell.env("SENTINELS", sentinel.url()).env("SERVER", &server).current_dir(folder.path());
         Process::start(shell)
     };
     let address = Arc::new(Mutex::new(redis.address.clone()));
@@ -377,11 +441,15 @@ fn the_move_of_the_guide_loses_no_write_of_a_client() {
     let following = step();
     following.wait_for_output("in step");
     assert!(step().wait().success());
+    following.wait_for_output("warning: Sentinels");
     assert!(step().wait().success());
-    assert!(!finish(following, 0).contains("warning"));
+    following.wait_for_output("safe to move");
+    assert!(step().wait().success());
+    assert_eq!(finish(following, 0).matches("warning:").count(), 1);
     assert_equal(&redis, &nodes[2]);
     let at_the_move = redis.run("GET orders");
     *address.lock().unwrap() = nodes[0].resp();
+    drop(replica);
     assert!(step().wait().success());
     redis.process.wait();
     wait_until("writes in Tombolo", || nodes[2].call(&["GET", "orders"]) != at_the_move);
@@ -389,6 +457,8 @@ fn the_move_of_the_guide_loses_no_write_of_a_client() {
     let count = client.join().unwrap();
     assert_eq!(nodes[2].call(&["GET", "orders"]), Reply::Bulk(Some(count.to_string())));
     assert!(step().wait().success());
-    import(folder.path().join("dump.rdb").to_str().unwrap(), &nodes[0], &["--compare"], 0);
+    let back = Redis::start_on(free_ports(1), &["--dir", folder.path().to_str().unwrap()]);
+    assert_equal(&back, &nodes[0]);
+    assert_eq!(back.run("FCALL one 0"), ONE);
     assert_eq!(steps.next(), None);
 }
