@@ -14,6 +14,7 @@ mod import;
 mod membership;
 mod operate;
 mod overload;
+mod ready;
 mod serve;
 mod snapshots;
 mod tls;

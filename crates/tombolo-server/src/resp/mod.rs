@@ -92,12 +92,25 @@ impl AclFile {
 /// Serves the tables of `node` on `listener` until `shutdown`. The clients of `sentinel` share the
 /// users, the certificate and the limits of `settings`.
 ///
-/// Creates the table `default`, which clients see as database 0, if the node does not have it.
+/// Creates the table `default`, which clients see as database 0, if the node does not have it. From
+/// this call on, the node is not ready until that table is open.
 ///
 /// # Errors
 ///
 /// If that table cannot be created.
-pub async fn run(
+pub fn run(
+    listener: TcpListener,
+    sentinel: Option<SentinelPort>,
+    node: Node,
+    settings: Settings,
+    shutdown: CancellationToken,
+) -> impl Future<Output = Result<(), CreateError>> {
+    // Outside of the future, because a health check may be answered before its first poll.
+    node.admin().require_table(DEFAULT_TABLE);
+    listen(listener, sentinel, node, settings, shutdown)
+}
+
+async fn listen(
     listener: TcpListener,
     sentinel: Option<SentinelPort>,
     node: Node,

@@ -131,7 +131,9 @@ impl Sentinel {
         // Locked from the start, so that an older choice cannot be noted after a newer one.
         let mut named = lock(&self.named);
         self.node.lacks_majority().map_or(Ok(()), Err)?;
-        let best = self.offers().into_iter().next();
+        // A node that has just become ready makes its offer only at the next look.
+        let own = || self.node.missing().is_empty().then(|| self.own.clone());
+        let best = self.offers().into_iter().next().or_else(own);
         let master = best.ok_or("no node with a Sentinel port is ready")?;
         if let Some(old) = named.latest.replace(master.clone()).filter(|old| *old != master) {
             named.replaced = Some((old, Instant::now() + ANNOUNCE_AFTER));

@@ -3,6 +3,7 @@
 use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,8 @@ pub(crate) struct Registry {
     pub(crate) has_strict: CancellationToken,
     /// Notified when a strict table is created.
     pub(crate) made_strict: Notify,
+    /// Names of the tables that must open before the node is ready.
+    pub(crate) required: Mutex<BTreeSet<String>>,
     /// Dropped tables whose records are still to be freed.
     dropped: Mutex<Vec<Arc<SharedTable>>>,
 }

@@ -46,6 +46,13 @@ impl<'n> Admin<'n> {
         let Ok::<_, Infallible>(()) = self.node.engine().command(prefer);
     }
 
+    /// Makes this node [ready](Node::wait_for_ready) only once it serves the table `name`, which
+    /// need not exist yet. Without this, a table that is created after the node has joined does not
+    /// count. Call it before a health check can ask.
+    pub fn require_table(self, name: &str) {
+        self.node.engine().registry.required.lock().insert(name.to_owned());
+    }
+
     /// Drops a table with all its records, on every node. A node that is down drops it when it
     /// comes back, with whatever was written there. Handles of the table soon show no records, and
     /// their writes fail with [`WriteError::Withdrawn`](crate::WriteError::Withdrawn). Opening the

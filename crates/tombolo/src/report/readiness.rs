@@ -50,7 +50,15 @@ pub(crate) fn missing(engine: &Engine) -> Vec<String> {
     if unready.len() > LISTED {
         texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
     }
-    texts
+    if texts.is_empty() { required_tables(engine) } else { texts }
+}
+
+/// Lists the required tables that have not opened. The node machine does not count a table that is
+/// declared after the join, and the first nodes of a cluster join without any.
+fn required_tables(engine: &Engine) -> Vec<String> {
+    let mut required = engine.registry.required.lock();
+    required.retain(|name| !engine.registry.named(name).is_some_and(|table| table.is_writable()));
+    required.iter().map(|name| format!("table {name} is not open yet")).collect()
 }
 
 fn text(engine: &Engine, unready: &Unready) -> String {

@@ -258,3 +258,13 @@ async fn connections_that_say_nothing_keep_no_peer_out() {
     whole(&[first, second]).await;
     assert_eq!(silent.len(), 400);
 }
+
+#[tokio::test]
+async fn a_node_that_has_joined_is_not_ready_without_a_required_table() {
+    let node = builder("n1").start().await.unwrap();
+    node.wait_for_ready(PATIENCE).await.unwrap();
+    node.admin().require_table("d");
+    assert_eq!(node.missing(), ["table d is not open yet"]);
+    node.database("d").await.unwrap();
+    assert!(node.status().ready);
+}

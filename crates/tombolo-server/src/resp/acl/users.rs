@@ -214,11 +214,13 @@ impl Users {
         }
         let is_ready = |name| self.node.raw_table(name).map(|table| table.is_writable());
         let [default, users] = [DEFAULT_TABLE, USERS].map(is_ready);
-        // The users' table may be created later. Clients must not be refused while it opens.
-        if default == Some(true) && users != Some(false) {
+        // The users' table may be created later. A ready node refuses no client while it opens.
+        let are_known =
+            default != Some(false) && (users != Some(false) || self.node.missing().is_empty());
+        if are_known && default.is_some() {
             self.has_joined.store(true, Ordering::Relaxed);
         }
-        default != Some(false) && users != Some(false)
+        are_known
     }
 
     /// Changes users on all nodes. Returns the latest write, if any, and the result of `change`. If
