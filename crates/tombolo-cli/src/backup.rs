@@ -71,6 +71,9 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     if view.tables.is_empty() {
         print_line("  nothing: the backup has no such table");
     }
+    if view.users_kept {
+        print_line("the users stay as they are; --table tombolo:users restores those of a backup");
+    }
     if !view.down.is_empty() {
         let down = view.down.join(", ");
         print_line(format!("not on these members until they return: {down}"));

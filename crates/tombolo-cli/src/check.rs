@@ -25,14 +25,16 @@ const PACKAGED: &str = "/etc/tombolo/tombolo.toml";
 
 /// Runs `tombolo check`.
 pub fn run(args: &ServeArgs) -> Exit {
-    let given = Sources::collect(None, &args.settings, |name| std::env::var(name).ok());
+    let given = Sources::of_process(None, &args.settings);
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
     let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
     if packaged.is_some() {
         print_line(format!("the configuration of the service, {PACKAGED}:"));
     }
     let file = args.config.as_deref().or(packaged);
-    let config = Config::read(file, &args.settings)?;
+    let sources = Sources::of_process(file, &args.settings)?;
+    let config = Config::new(&sources)?;
+    sources.overruled(&config).iter().for_each(print_line);
     doors(&config).iter().for_each(print_line);
     let mut weak = weaknesses(&config);
     let has_credentials = !config.secrets.is_empty()

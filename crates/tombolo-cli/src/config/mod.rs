@@ -8,7 +8,6 @@ mod tests;
 mod value;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::time::Duration;
 
 use tombolo::{Consistency, Evict};
@@ -21,15 +20,6 @@ pub use sources::{Flags, Sources};
 pub use value::{MaxMemory, byte_count as parse_size};
 
 impl Config {
-    /// Reads the configuration from `flags`, the environment, and the file `path`.
-    ///
-    /// # Errors
-    ///
-    /// The first value that is invalid.
-    pub fn read(path: Option<&Path>, flags: &Flags) -> Result<Self, Misuse> {
-        Self::new(&Sources::collect(path, flags, |name| std::env::var(name).ok())?)
-    }
-
     /// Builds the configuration from values as they were given.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::{env, fmt, process};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
 use super::setting::{CONFIDENTIAL, Parse, Value, alias, variable as variable_of};
-use super::{SETTINGS, Setting};
+use super::{Config, SETTINGS, Setting};
 use crate::misuse::Misuse;
 
 /// Settings that take further values from numbered variables, such as `TOMBOLO_SECRET_2`. Their
@@ -111,7 +111,11 @@ impl<const N: usize> From<[(&'static str, &str); N]> for Flags {
 
 /// The texts of each setting, from the source with the highest priority, and the name of that
 /// source for messages. `Debug` prints none, because some are secret.
-pub struct Sources(BTreeMap<&'static str, (Vec<String>, String)>);
+pub struct Sources {
+    given: BTreeMap<&'static str, (Vec<String>, String)>,
+    /// A line for each value that a source of higher priority has replaced with another.
+    replaced: Vec<String>,
+}
 
 impl fmt::Debug for Sources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -141,8 +145,16 @@ impl Sources {
         let path = path.map(Path::to_owned).or_else(named);
         // Each source replaces what the ones before it have given.
         let mut given = BTreeMap::new();
+        let mut replaced = Vec::new();
         let mut add = |texts: Written, origin: &dyn Fn(&str) -> String| {
-            given.extend(texts.into_iter().map(|(name, texts)| (name, (texts, origin(name)))));
+            for (name, texts) in texts {
+                let earlier = given.insert(name, (texts.clone(), origin(name)));
+                if let Some((_, loser)) =
+                    earlier.filter(|(old, _)| old.join(",") != texts.join(","))
+                {
+                    replaced.push(format!("{loser} does not apply: {} overrules it", origin(name)));
+                }
+            }
         };
         if let Some(path) = path {
             add(read_file(&path)?, &|name| in_file(name, &path));
@@ -151,22 +163,47 @@ impl Sources {
         add(written(of_alias), &|name| variable_of(alias(name).unwrap_or(name)));
         add(written(values), &variable_of);
         add(flags.0.clone(), &|name| format!("--{name}"));
-        Ok(Self(given))
+        Ok(Self { given, replaced })
+    }
+
+    /// Collects the values as [`Sources::collect`] does, with the environment of this process.
+    ///
+    /// # Errors
+    ///
+    /// As [`Sources::collect`].
+    pub fn of_process(path: Option<&Path>, flags: &Flags) -> Result<Self, Misuse> {
+        Self::collect(path, flags, |name| env::var(name).ok())
+    }
+
+    /// Describes each value that was given and does not apply. `config` is made of these sources.
+    pub fn overruled(&self, config: &Config) -> Vec<String> {
+        let reasons = [
+            ("snapshot-every", config.data_dir.is_none(), "nothing is saved without --data-dir"),
+            ("advertise-resp", config.sentinel.is_none(), "only --sentinel tells it to clients"),
+            ("expect", config.begin, "--begin overrules it"),
+            ("begin-after", config.begin, "--begin overrules it"),
+            ("begin-after", config.expect.is_some(), "--expect overrules it"),
+        ];
+        let idle =
+            reasons.iter().filter(|(name, is_so, _)| *is_so && self.given.contains_key(name));
+        let lines =
+            idle.map(|(name, _, why)| format!("{} does not apply: {why}", self.origin(name)));
+        self.replaced.iter().cloned().chain(lines).collect()
     }
 
     /// Returns true if no source gives any setting.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.given.is_empty()
     }
 
     /// Returns the name of the source that a setting was given by.
     pub(super) fn origin(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", |(_, origin)| origin)
+        self.given.get(name).map_or("", |(_, origin)| origin)
     }
 
     /// Parses the value of a setting, if one was given.
     pub(super) fn read<T>(&self, name: &str, value: &Value<T>) -> Result<Option<T>, Misuse> {
-        self.0.get(name).map(|(texts, origin)| parse(name, texts, origin, value)).transpose()
+        self.given.get(name).map(|(texts, origin)| parse(name, texts, origin, value)).transpose()
     }
 
     /// Parses the value of a setting, or its default value.

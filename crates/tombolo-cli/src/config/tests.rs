@@ -288,3 +288,18 @@ fn every_setting_has_a_row_in_the_documentation() {
         assert_eq!(setting.default.unwrap_or(default), default, "{}", setting.name);
     }
 }
+
+#[test]
+fn every_setting_that_another_source_overrules_is_named_without_its_value() {
+    let config = config(Flags::default(), &[], None).unwrap();
+    for Setting { name, .. } in SETTINGS {
+        let variable = setting::variable(name);
+        let is_named = |flag| {
+            let value = |asked: &str| (asked == variable).then(|| "one".to_owned());
+            let sources = Sources::collect(None, &[(*name, flag)].into(), value).unwrap();
+            let line = format!("{variable} does not apply: --{name} overrules it");
+            sources.overruled(&config).contains(&line)
+        };
+        assert!(is_named("two") && !is_named("one"), "{name}");
+    }
+}

@@ -26,7 +26,7 @@ use tracing::{error, info, warn};
 
 use crate::args::ServeArgs;
 use crate::check;
-use crate::config::Config;
+use crate::config::{Config, Sources};
 use crate::exit::{Exit, NOT_BEGUN};
 use crate::terminal::print_error;
 use limits::Connections;
@@ -43,8 +43,10 @@ const TASKS_END_WITHIN: Duration = Duration::from_millis(200);
 pub fn run(args: &ServeArgs) -> Exit {
     // This comes first, because a configuration from a pipe can be read only once.
     args.settings.hide_secrets();
-    let config = Config::read(args.config.as_deref(), &args.settings)?;
+    let sources = Sources::of_process(args.config.as_deref(), &args.settings)?;
+    let config = Config::new(&sources)?;
     let log = log::start(&config.log, config.log_json);
+    sources.overruled(&config).iter().for_each(|line| warn!("{line}"));
     let connections = Connections::allowed(config.max_clients);
     let ended = run_node(&config, connections, args.exit_with_parent);
     let code = match ended {

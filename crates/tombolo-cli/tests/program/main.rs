@@ -15,6 +15,7 @@ mod membership;
 mod operate;
 mod overload;
 mod ready;
+mod revoking;
 mod serve;
 mod snapshots;
 mod tls;

@@ -180,9 +180,13 @@ impl User {
 
     /// True if the user can authenticate with this password.
     pub fn accepts(&self, password: &[u8]) -> bool {
-        let given = hash(password);
+        self.accepts_hash(&hash(password))
+    }
+
+    /// True if the user can authenticate with the password that has this hash.
+    pub fn accepts_hash(&self, given: &Hash) -> bool {
         // Every hash is compared, so that the time does not tell which one was right.
-        let compared = self.passwords.iter().map(|known| bool::from(known.ct_eq(&given)));
+        let compared = self.passwords.iter().map(|known| bool::from(known.ct_eq(given)));
         let is_right = compared.fold(false, |any, same| any | same);
         self.is_on && (self.is_open || is_right)
     }

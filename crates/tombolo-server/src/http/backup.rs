@@ -55,8 +55,11 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
     let _place = state.restores.take()?;
     // The settings go with the declarations of the tables, which a restore does not change.
     let mut spared = vec![SETTINGS.to_owned()];
-    // Without its users, the cluster would answer everybody.
-    if exact && state.node.raw_table(USERS).is_some_and(|users| !users.is_empty()) {
+    // The users of the backup's time may have been deleted since, and their passwords revoked.
+    let has_users = state.users.file().is_some()
+        || state.node.raw_table(USERS).is_some_and(|users| !users.is_empty());
+    let users_kept = has_users && table.is_none();
+    if users_kept {
         spared.push(USERS.to_owned());
     }
     let mut restore = state.node.restore(RestoreOptions { only: table, spared, dry_run, exact });
@@ -83,7 +86,7 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
         );
         return Err(ApiError::new(StatusCode::CONFLICT, error));
     }
-    Ok(response::ok(&RestoreView { dry_run, tables, down }))
+    Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept }))
 }
 
 /// Returns a function that keeps the request's connection alive, because its transfer advances.

@@ -52,6 +52,9 @@ pub struct RestoreView {
     pub tables: Vec<RestoredTable>,
     /// Members that were down, and get the data when they return.
     pub down: Vec<String>,
+    /// True if the cluster keeps its own users, whichever the backup has.
+    #[serde(default)]
+    pub users_kept: bool,
 }
 
 /// Response to a request that was refused.

@@ -4,6 +4,7 @@
 //! last set for all databases, for those that are first used later.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
@@ -95,6 +96,7 @@ pub(super) async fn keep_policy(shared: Arc<Shared>) {
         tracing::warn!("--{POLICY} does not apply yet, and is tried again: {error}");
         tokio::time::sleep(CHECK).await;
     }
+    shared.has_set_policy.store(true, Relaxed);
     loop {
         tokio::time::sleep(CHECK).await;
         if let Err(error) = shared.give_policy_to_new_databases() {

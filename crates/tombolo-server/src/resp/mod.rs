@@ -22,6 +22,7 @@ mod kill;
 mod libraries;
 mod notify;
 mod numbering;
+mod overruled;
 mod own_tables;
 mod sentinel;
 mod session;
@@ -47,7 +48,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, CreateError, Node};
+use tombolo::{CreateError, Node};
 use tombolo_redis::PROCEDURE;
 
 use self::acl::{AclFile, AclFileError};
@@ -55,11 +56,11 @@ use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
-use self::numbering::follow_numbers;
+use self::own_tables::keep_saved;
 use self::sentinel::Sentinel;
 use self::shared::Shared;
 use crate::accept::Failures;
-use crate::databases::{DEFAULT_TABLE, open};
+use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::socket::Socket;
 
 pub use activity::Activity;
@@ -138,7 +139,7 @@ async fn listen(
 
     let mut connections = JoinSet::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
-    let _following = AbortOnDropHandle::new(tokio::spawn(follow_numbers(Arc::clone(&shared))));
+    let _following = AbortOnDropHandle::new(tokio::spawn(follow_cluster(Arc::clone(&shared))));
     let watching = AbortOnDropHandle::new(tokio::spawn(watch_master(Arc::clone(&shared))));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
@@ -205,6 +206,17 @@ impl Listeners {
     }
 }
 
+/// Acts on what operators change on any node. A crash must not undo that: a revoked password would
+/// work again, and the clients of a strict table would get an empty database under its number.
+async fn follow_cluster(shared: Arc<Shared>) {
+    tokio::join!(
+        keep_saved(&shared.node, NUMBERS, || shared.close_renumbered()),
+        keep_saved(&shared.node, USERS, || {}),
+        keep_saved(&shared.node, SETTINGS, || {}),
+        overruled::warn(&shared),
+    );
+}
+
 async fn watch_master(shared: Arc<Shared>) {
     if let Some(sentinel) = &shared.sentinel {
         sentinel.watch(&shared.registry).await;
@@ -225,13 +237,6 @@ async fn open_default(
         let why = match open(node, DEFAULT_TABLE, settings.consistency, evict, Duration::ZERO).await
         {
             Err(CreateError::Strict(why)) => why,
-            Ok(table) if settings.consistency == Consistency::Strict && !table.is_strict() => {
-                tracing::warn!(
-                    "--consistency strict does not apply to database 0, which exists and is not \
-                     strict; copy its keys to a new table"
-                );
-                return Ok(table);
-            }
             opened => return opened,
         };
         if why != told {

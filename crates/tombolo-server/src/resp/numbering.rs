@@ -1,13 +1,11 @@
 //! Database numbers that clients give to tables.
 
-use std::sync::Arc;
-
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Filter, RawTable};
+use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::own_tables::own_table;
+use super::own_tables::{own_table, save};
 use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::PATIENCE;
@@ -80,18 +78,13 @@ impl Shared {
             (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
                 Err(taken(&String::from_utf8_lossy(&other)))
             }
-            _ => self.node.admin().save(NUMBERS).await.map_err(|error| {
-                Failure::Other(format!(
-                    "ERR the table has the number, but this node cannot save it: {error}; mend \
-                     its data directory, and send the command again"
-                ))
-            }),
+            _ => save(&self.node, NUMBERS).await,
         }
     }
 
     /// Closes the connections whose number has passed to another table, by a restore or at the end
     /// of a split. Otherwise the clients of one database would use two tables.
-    fn close_renumbered(&self) {
+    pub(super) fn close_renumbered(&self) {
         let names = self.databases();
         for client in self.registry.clients() {
             let details = client.details();
@@ -125,29 +118,5 @@ impl Shared {
             .await
             .map_err(|_| Failure::Loading)?
             .map_err(failure::of_write)
-    }
-}
-
-/// Acts on every change of the numbers, until the node ends.
-pub(super) async fn follow_numbers(shared: Arc<Shared>) -> Option<()> {
-    let node = &shared.node;
-    let mut events = node.events();
-    let numbers = loop {
-        match node.raw_table(NUMBERS) {
-            Some(numbers) => break numbers,
-            None => drop(events.next().await?),
-        }
-    };
-    drop(events);
-    numbers.writable().await.ok()?;
-    let mut changes = numbers.watch_changes(Filter::All);
-    loop {
-        shared.close_renumbered();
-        // A strict table survives a power cut, and without its number clients would get an empty
-        // database in its place.
-        if let Err(error) = node.admin().save(NUMBERS).await {
-            tracing::warn!("the database numbers are not saved: {error}");
-        }
-        changes.next().await?;
     }
 }

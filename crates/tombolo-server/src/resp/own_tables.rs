@@ -1,6 +1,6 @@
 //! The tables in which the server keeps its users, scripts, functions and settings.
 
-use tombolo::raw::RawTable;
+use tombolo::raw::{Filter, RawTable};
 use tombolo::{Declaration, Node};
 use tombolo_redis::protocol::Failure;
 
@@ -11,6 +11,49 @@ use crate::declare::{PATIENCE, declare};
 /// without a leader.
 pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failure> {
     declare(node, name, Declaration::default(), PATIENCE).await.map_err(failure::of_create)
+}
+
+/// Puts a change of one of these tables on this node's disk, before a client is told of it.
+pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
+    node.admin().save(name).await.map_err(|error| {
+        Failure::Other(format!(
+            "ERR the change applies, but this node cannot save it: {error}; mend its data \
+             directory, and send the command again"
+        ))
+    })
+}
+
+/// Calls `changed` and saves the table after its changes, whichever node has made them. Returns
+/// when the node ends.
+pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> Option<()> {
+    loop {
+        let table = existing(node, name).await?;
+        table.writable().await.ok()?;
+        let mut changes = table.watch_changes(Filter::All);
+        loop {
+            changed();
+            // The status and the log have the error, and each periodic snapshot tries again.
+            let _ = node.admin().save(name).await;
+            if changes.next().await.is_none() {
+                break;
+            }
+        }
+        // A dropped table is created again at its next use.
+        if !table.is_withdrawn() {
+            return None;
+        }
+    }
+}
+
+/// Waits until a table exists. Returns `None` if the node ends first.
+async fn existing(node: &Node, name: &str) -> Option<RawTable> {
+    let mut events = node.events();
+    loop {
+        match node.raw_table(name) {
+            Some(table) => return Some(table),
+            None => drop(events.next().await?),
+        }
+    }
 }
 
 /// Returns the bytes that each of these may take: loaded scripts, scripts of EVAL, and libraries.

@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
@@ -35,6 +35,8 @@ pub(crate) struct Shared {
     /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
     /// off.
     idle_timeout: AtomicU64,
+    /// True once the eviction policy of the settings has had its turn.
+    pub(crate) has_set_policy: AtomicBool,
     pub(crate) port: u16,
     pub(crate) sentinel: Option<Sentinel>,
     pub(crate) registry: Arc<Registry>,
@@ -139,6 +141,7 @@ impl Shared {
             default_table,
             settings,
             idle_timeout: idle_timeout.into(),
+            has_set_policy: AtomicBool::new(false),
             port,
             sentinel,
             registry,

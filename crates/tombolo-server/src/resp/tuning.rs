@@ -62,6 +62,8 @@ impl Tuning {
     }
 
     pub(crate) fn set(&self, name: &'static str, value: String) {
-        lock(&self.0).insert(name, value);
+        if lock(&self.0).insert(name, value).is_none() {
+            tracing::warn!("CONFIG SET {name} has no effect: Tombolo has no such setting");
+        }
     }
 }

@@ -63,6 +63,17 @@ fn a_user_that_is_created_again_keeps_no_connection_of_the_old_one() {
 }
 
 #[test]
+fn no_command_pretends_to_revoke_the_configured_password() {
+    let server = Server::start(Settings { password: Some("old".into()), ..Settings::default() });
+    let mut admin = server.connect_as("default", "old");
+    for rules in ["resetpass >new", "<old", "reset on >new +@all"] {
+        admin.refused(&format!("acl setuser default {rules}"), &["would stay valid"]);
+    }
+    admin.ask("acl setuser default >more", "+OK|");
+    admin.ask("acl setuser default <more", "+OK|");
+}
+
+#[test]
 fn a_waiting_pop_needs_its_rights_when_the_element_comes() {
     let (_server, mut admin, mut ada) = with_user("~* +@all");
     ada.send("blpop jobs 0\r\n");

@@ -78,6 +78,7 @@ impl Engine {
             Notice::Altered { table, declaration } => {
                 let table = self.table_name(table);
                 tracing::info!(table, %declaration, "the table was altered");
+                self.registry.note_altered(&table);
                 let declaration = declaration.to_string();
                 self.events.tell(NodeEvent::Altered { table, declaration });
             }

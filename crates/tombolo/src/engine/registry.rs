@@ -20,6 +20,10 @@ pub(crate) struct Registry {
     pub(crate) has_strict: CancellationToken,
     /// Notified when a strict table is created.
     pub(crate) made_strict: Notify,
+    /// Notified when a table is altered.
+    pub(crate) altered: Notify,
+    /// Names of the altered tables whose snapshots are yet to be written.
+    pub(crate) to_save: Mutex<BTreeSet<String>>,
     /// Names of the tables that must open before the node is ready.
     pub(crate) required: Mutex<BTreeSet<String>>,
     /// Dropped tables whose records are still to be freed.
@@ -43,6 +47,12 @@ impl Registry {
     pub(crate) fn tables(&self, ids: &[TableId]) -> Vec<Arc<SharedTable>> {
         let tables = self.by_id.pin();
         ids.iter().filter_map(|id| tables.get(id).map(Arc::clone)).collect()
+    }
+
+    /// Asks for a snapshot of a table whose declaration has changed.
+    pub(crate) fn note_altered(&self, name: &str) {
+        self.to_save.lock().insert(name.to_owned());
+        self.altered.notify_one();
     }
 
     /// Returns the tables that were dropped since the last call.

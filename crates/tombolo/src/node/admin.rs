@@ -1,6 +1,7 @@
 //! Administrative operations.
 
 use super::{Node, check_fields};
+use crate::snapshot::CatchingUp;
 use std::convert::Infallible;
 use tombolo_core::{AdminError, Declaration, Encoding};
 use tombolo_status::Latencies;
@@ -135,7 +136,7 @@ impl<'n> Admin<'n> {
     }
 
     /// Writes the snapshot of a table to the data directory now, if the node has one, and the table
-    /// has changed.
+    /// has changed. A table that is [catching up](Node::catching_up) is saved as readers see it.
     ///
     /// # Errors
     ///
@@ -143,7 +144,7 @@ impl<'n> Admin<'n> {
     pub async fn save(self, table: &str) -> std::io::Result<()> {
         let Some(keeper) = &self.node.snapshots else { return Ok(()) };
         let table = table.to_owned();
-        keeper.save_if(self.node.engine(), move |found| found.name == table).await
+        keeper.save_if(self.node.engine(), CatchingUp::Save, move |found| found.name == table).await
     }
 
     /// Starts or ends a drill in which every table is held apart from islands that return, whatever

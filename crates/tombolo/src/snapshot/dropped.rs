@@ -32,7 +32,8 @@ pub(super) fn read(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unu
 impl Keeper {
     /// Writes the list, and then removes the snapshots of the tables that are gone.
     pub(super) fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
-        let mut saved = self.saving.lock();
+        let _saving = self.saving.write();
+        self.errors.lock().retain(|id, _| engine.table(*id).is_some());
         let dropped = engine.node.lock().dropped();
         let mut file = Unfinished::create(path(&self.dir), &super::header(engine))?;
         file.push(&Message::Dropped(dropped))?;
@@ -48,7 +49,7 @@ impl Keeper {
                 }
             }
         }
-        saved.retain(|id, _| engine.table(*id).is_some());
+        self.saved.lock().retain(|id, _| engine.table(*id).is_some());
         Ok(())
     }
 

@@ -18,7 +18,7 @@ use crate::clock::{moment, now, steady_moment};
 use crate::engine::Engine;
 use crate::shared::SharedTable;
 use file::{Header, Unfinished, path_of};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
@@ -50,9 +50,13 @@ pub(crate) struct Keeper {
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
     lock: Mutex<Option<File>>,
-    /// State of each table in its last snapshot. The mutex also keeps two tasks from writing at
-    /// once.
-    saving: Mutex<BTreeMap<TableId, State>>,
+    /// Shared while snapshots are written, and exclusive while those of dropped tables are removed.
+    saving: RwLock<()>,
+    /// State of each table in its last snapshot. Its mutex keeps two tasks from writing the file at
+    /// once. Each table has its own, so that a small table does not wait for a large one.
+    saved: Mutex<BTreeMap<TableId, Arc<Mutex<Option<State>>>>>,
+    /// The error of each table whose last snapshot has failed.
+    errors: Mutex<BTreeMap<TableId, String>>,
     shown: Mutex<SnapshotStatus>,
     /// The newest snapshot of each fragment of each table, and its file.
     newest: Mutex<BTreeMap<(String, TableId), (PathBuf, TableSnapshot)>>,
@@ -67,6 +71,13 @@ struct State {
     epoch: u8,
 }
 
+/// The treatment of a table that is catching up, and may hold parts of transactions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CatchingUp {
+    Skip,
+    Save,
+}
+
 impl Keeper {
     /// Locks the directory for this node.
     pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<Keeper> {
@@ -77,7 +88,9 @@ impl Keeper {
             dir,
             every,
             lock: Mutex::new(Some(lock)),
-            saving: Mutex::default(),
+            saving: RwLock::default(),
+            saved: Mutex::default(),
+            errors: Mutex::default(),
             shown: Mutex::new(shown),
             newest: Mutex::default(),
         })
@@ -85,6 +98,7 @@ impl Keeper {
 
     pub(crate) fn status(&self) -> SnapshotStatus {
         let mut shown = self.shown.lock().clone();
+        shown.error = self.errors.lock().values().next().cloned();
         for ((table, _), (_, one)) in self.newest.lock().iter() {
             // The status has one entry for a table. Its age is that of the oldest fragment.
             let all =
@@ -112,7 +126,13 @@ impl Keeper {
                 _ = next.tick() => self.save(&engine).await,
                 // The declaration of a strict table must be as durable as its records.
                 () = engine.registry.made_strict.notified() => {
-                    _ = self.save_if(&engine, |table| table.is_strict).await;
+                    _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict).await;
+                }
+                // Otherwise a crash would undo the alteration, such as the end of evictions.
+                () = engine.registry.altered.notified() => {
+                    let names = std::mem::take(&mut *engine.registry.to_save.lock());
+                    let is_altered = move |table: &SharedTable| names.contains(&table.name);
+                    _ = self.save_if(&engine, CatchingUp::Skip, is_altered).await;
                 }
                 () = engine.dropped.notified() => self.note_dropped(&engine).await,
             }
@@ -133,27 +153,31 @@ impl Keeper {
     /// Writes snapshots of the changed tables.
     pub(crate) async fn save(self: &Arc<Self>, engine: &Arc<Engine>) {
         // The status and the log have the error.
-        let _ = self.save_if(engine, |_| true).await;
+        let _ = self.save_if(engine, CatchingUp::Skip, |_| true).await;
     }
 
     /// Writes snapshots of the changed tables that are `meant`.
     pub(crate) async fn save_if(
         self: &Arc<Self>,
         engine: &Arc<Engine>,
+        catching_up: CatchingUp,
         meant: impl Fn(&SharedTable) -> bool + Send + 'static,
     ) -> io::Result<()> {
         let keeper = Arc::clone(self);
         let running = Arc::clone(engine);
-        let saved = engine.runtime.spawn_blocking(move || keeper.save_changed(&running, meant));
+        let saved = engine
+            .runtime
+            .spawn_blocking(move || keeper.save_changed(&running, catching_up, meant));
         saved.await.inspect_err(|_| tracing::error!("writing snapshots panicked"))?
     }
 
     fn save_changed(
         &self,
         engine: &Engine,
+        catching_up: CatchingUp,
         meant: impl Fn(&SharedTable) -> bool,
     ) -> io::Result<()> {
-        let mut saved = self.saving.lock();
+        let _saving = self.saving.read();
         let mut failed = None;
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
         let is_due =
@@ -164,32 +188,47 @@ impl Keeper {
             .iter()
             .all(|table| is_due(table) && (table.is_strict || table.peek(|it| it.is_whole())));
         for table in tables.into_iter().filter(is_due) {
-            let written = save_table(engine, &table, &self.dir, saved.get(&table.id));
-            match written {
-                Ok(None) => {}
-                Ok(Some((state, bytes))) => {
-                    saved.insert(table.id, state);
-                    let snapshot = TableSnapshot { at: moment(now()), bytes };
-                    self.note(&table, snapshot);
-                }
-                Err(error) => failed = Some(format!("table {:?}: {error}", table.name)),
-            }
+            failed = self.save_one(engine, &table, catching_up).err().or(failed);
         }
         if takes_all && failed.is_none() {
             self.shown.lock().saved_until = Some(began);
         }
-        let before = std::mem::replace(&mut self.shown.lock().error, failed.clone());
-        // A full disk fails at every interval. Only the first failure is logged.
-        match (before, &failed) {
-            (before, Some(error)) if before.as_ref() != Some(error) => tracing::error!(
-                dir = %self.dir.display(),
-                error,
-                "a snapshot cannot be written; the node goes on, and the one before stays"
-            ),
-            (Some(_), None) => tracing::info!("snapshots are written again"),
-            _ => {}
-        }
         failed.map(io::Error::other).map_or(Ok(()), Err)
+    }
+
+    /// Writes the snapshot of one table if it is due, and notes the outcome in status and log.
+    fn save_one(
+        &self,
+        engine: &Engine,
+        table: &SharedTable,
+        catching_up: CatchingUp,
+    ) -> Result<(), String> {
+        let slot = Arc::clone(self.saved.lock().entry(table.id).or_default());
+        let mut saved = slot.lock();
+        let written = save_table(engine, table, &self.dir, saved.as_ref(), catching_up)
+            .map_err(|error| format!("table {:?}: {error}", table.name));
+        self.note_error(table.id, written.as_ref().err());
+        if let Some((state, bytes)) = written? {
+            *saved = Some(state);
+            self.note(table, TableSnapshot { at: moment(now()), bytes });
+        }
+        Ok(())
+    }
+
+    fn note_error(&self, table: TableId, error: Option<&String>) {
+        let mut errors = self.errors.lock();
+        let Some(error) = error else {
+            if errors.remove(&table).is_some() && errors.is_empty() {
+                tracing::info!("snapshots are written again");
+            }
+            return;
+        };
+        // A full disk fails for every table, at every interval. Only the first failure is logged.
+        if errors.is_empty() {
+            let text = "a snapshot cannot be written; the node goes on, and the one before stays";
+            tracing::error!(dir = %self.dir.display(), error, "{text}");
+        }
+        errors.insert(table, error.clone());
     }
 }
 
@@ -199,6 +238,7 @@ fn save_table(
     table: &SharedTable,
     dir: &Path,
     before: Option<&State>,
+    catching_up: CatchingUp,
 ) -> io::Result<Option<(State, u64)>> {
     loop {
         // The table was dropped after it was listed.
@@ -218,7 +258,8 @@ fn save_table(
             // A table that is catching up keeps its last whole snapshot, unless the node has
             // stopped with writes that it may be alone to have.
             let saved = before.map_or(0, |before| before.seen.reach(table.me));
-            let must = engine.running.is_cancelled() && machine.last_written() > saved;
+            let must = catching_up == CatchingUp::Save
+                || engine.running.is_cancelled() && machine.last_written() > saved;
             let is_due = before != Some(&state) && (machine.is_whole() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();
             (state, is_due.then(|| Recording::begin(machine, room)))

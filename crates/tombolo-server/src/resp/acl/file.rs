@@ -13,7 +13,7 @@ use tombolo_redis::acl::{User, has_spaces};
 pub(crate) const DEFAULT_USER: &str = "default";
 
 /// Maximum number of users in a summary.
-const LISTED: usize = 20;
+pub(super) const LISTED: usize = 20;
 
 /// Users, by name.
 pub(crate) type UserMap = BTreeMap<String, Arc<User>>;

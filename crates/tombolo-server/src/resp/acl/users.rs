@@ -13,7 +13,7 @@
 //! credentials and one for the rights. So a concurrent change never brings back a deleted user, and
 //! a change of the rights never brings back a password.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;
 
-use super::file::{AclFile, DEFAULT_USER, UserMap};
+use super::file::{AclFile, DEFAULT_USER, LISTED, UserMap};
 use crate::databases::{DEFAULT_TABLE, USERS};
 use crate::lock::lock;
 use crate::resp::failure;
@@ -64,6 +64,10 @@ pub(crate) struct Users {
     /// Hash of the password that the configuration gives the default user.
     password: Option<Hash>,
     file: Option<AclFile>,
+    /// The users that the ACL file had when it was last read or written.
+    in_file: Mutex<UserMap>,
+    /// Held while the ACL file is written, so that older users cannot replace newer ones.
+    saving: Mutex<()>,
     known: Mutex<Known>,
     /// Counter that increases with every change of the users. It is 0 until their table has a
     /// record.
@@ -98,11 +102,14 @@ impl Users {
             commands,
             password,
             file,
+            in_file: Mutex::default(),
+            saving: Mutex::default(),
             known: Mutex::default(),
             generation,
             has_joined,
         };
         lock(&users.known).users = Arc::new(users.with_default(users.initial()));
+        users.note_file(users.initial());
         users.refresh();
         users
     }
@@ -327,12 +334,58 @@ impl Users {
         self.file.as_ref()
     }
 
-    /// Writes the users to the ACL file, without the password from the configuration.
+    /// Writes the users to the ACL file, without the password from the configuration. Blocks.
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
+        let _saving = lock(&self.saving);
         self.refresh();
         let mut users = self.stored(&lock(&self.known));
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);
-        file.write(&users)
+        file.write(&users)?;
+        self.note_file(users);
+        Ok(())
+    }
+
+    /// Notes the present content of the ACL file.
+    pub(crate) fn note_file(&self, users: UserMap) {
+        *lock(&self.in_file) = self.with_default(users);
+    }
+
+    /// Returns true if rules for the default user are meant to remove the password that the
+    /// configuration gives it, which no command can.
+    pub(crate) fn revoke_configured_password(&self, rules: &[&[u8]]) -> bool {
+        let Some(password) = &self.password else { return false };
+        let mut user = User::clone(&self.default_user());
+        user.apply_all(rules, self.commands).is_ok() && user.is_on() && !user.accepts_hash(password)
+    }
+
+    /// Describes where the users differ from this node's ACL file and password.
+    pub(crate) fn overruled(&self) -> Vec<String> {
+        let default = self.default_user();
+        let of_password = self.password.and(if !default.is_on() {
+            Some("--password does not apply: the user `default` is off")
+        } else if default.passwords().len() > 1 {
+            Some("--password is not the only password of the user `default`: see ACL GETUSER")
+        } else {
+            None
+        });
+        self.overruled_file().into_iter().chain(of_password.map(str::to_owned)).collect()
+    }
+
+    fn overruled_file(&self) -> Option<String> {
+        let path = self.file.as_ref()?.path().display();
+        let users = self.all();
+        let in_file = lock(&self.in_file);
+        let rules = |of: &UserMap, name: &str| of.get(name).map(|user| user.describe());
+        let mut names: BTreeSet<&String> = users.keys().chain(in_file.keys()).collect();
+        names.retain(|name| rules(&users, name) != rules(&in_file, name));
+        let first: Vec<_> = names.iter().take(LISTED).collect();
+        let more = if names.len() > LISTED { " and more" } else { "" };
+        (!names.is_empty()).then(|| {
+            format!(
+                "the ACL file {path} does not apply: the cluster's users overrule it, and differ \
+                 in {first:?}{more}. ACL LOAD applies the file, and ACL SAVE overwrites it"
+            )
+        })
     }
 }
 

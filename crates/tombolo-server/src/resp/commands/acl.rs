@@ -7,8 +7,10 @@ use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
 
 use super::row::{Row, boxed, help, later, now};
+use crate::databases::USERS;
 use crate::resp::acl::log::Entry;
 use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
+use crate::resp::own_tables;
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
@@ -32,7 +34,7 @@ pub(super) const ROWS: &[Row] = &[
         "Replaces the users of all nodes by those in the ACL file of this one.")),
     now(log, Spec::server("acl|log", -2, ADMIN, Group::Server, "[count|RESET]",
         "The latest commands and logins refused here.")),
-    now(save, Spec::server("acl|save", 2, ADMIN, Group::Server, "",
+    later(boxed!(save), Spec::server("acl|save", 2, ADMIN, Group::Server, "",
         "Writes the users to the ACL file of this node.")),
     later(boxed!(setuser), Spec::server("acl|setuser", -3, ADMIN, Group::Server,
         "username [rule [rule ...]]", "Changes the rights of a user, or creates it."))
@@ -208,6 +210,12 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 
 /// Changes a user on every node, or creates the user.
 pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
+    if name == DEFAULT_USER && session.shared.users.revoke_configured_password(rules) {
+        return Err(Failure::other(
+            "ERR the password that this node was started with would stay valid, so nothing was \
+             changed: change --password, or turn the user off. Remove others with <password",
+        ));
+    }
     let commands = session.shared.commands;
     let set = |known: &mut UserMap| {
         let mut user = known.get(name).map(|user| User::clone(user)).unwrap_or_default();
@@ -240,6 +248,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     // Read the file before the change, which holds the lock on the users.
     let read = AclFile::read(file.path(), session.shared.commands);
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
+    session.shared.users.note_file(read.users.clone());
     let replace = |known: &mut UserMap| {
         *known = read.users;
         Ok(())
@@ -249,10 +258,13 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let users = &session.shared.users;
-    let file = users.file().ok_or_else(|| Failure::other(NO_FILE))?;
-    users.save(file).map_err(|error| {
+async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    let shared = Arc::clone(&session.shared);
+    let file = shared.users.file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
+    // At a start the snapshot overrules the file, so it must not be the older one.
+    own_tables::save(&shared.node, USERS).await?;
+    let saved = tokio::task::spawn_blocking(move || shared.users.save(&file)).await;
+    saved.map_err(|_| Failure::Stopped)?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
             "ERR There was an error trying to save the ACLs. Please check the server logs for more \
@@ -273,5 +285,6 @@ async fn change_users<R>(
     }
     // Exempt the calling connection, which must stay open for the reply.
     session.shared.enforce_rights(Some(session.client.id));
+    own_tables::save(&session.shared.node, USERS).await?;
     Ok(result)
 }

@@ -16,6 +16,7 @@ use crate::operate::OperationError;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::eviction::POLICY;
 use crate::resp::notify::{Classes, KEYS, NOTIFY};
+use crate::resp::own_tables;
 use crate::resp::session::Session;
 use crate::resp::tuning::Tuning;
 
@@ -248,6 +249,7 @@ async fn set(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if let Some(classes) = notices {
         let (table, receipt) = session.shared.notifier.set_classes(classes).await?;
         session.writes.wrote(&table, receipt);
+        own_tables::save(&session.shared.node, table.name()).await?;
     }
     reply.ok();
     Ok(())

@@ -1,0 +1,61 @@
+//! Warnings of the settings and files of this node that the state of its cluster overrules.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tombolo::Kind;
+use tombolo_redis::DATABASES;
+
+use super::shared::Shared;
+use crate::databases::usual_name;
+
+/// Interval at which the settings are compared with the cluster.
+const CHECK: Duration = Duration::from_secs(1);
+
+/// Logs each difference when it arises. Returns only if the node ends before it has joined.
+pub(super) async fn warn(shared: &Shared) {
+    let Ok(()) = shared.default_table.writable().await else { return };
+    let mut told = Vec::new();
+    let mut of_users = Vec::new();
+    let mut compared = None;
+    loop {
+        // There can be thousands of users, so they are compared only after a change.
+        let generation = shared.users.refresh();
+        if compared.replace(generation) != Some(generation) {
+            of_users = shared.users.overruled();
+        }
+        let found = [of_users.clone(), of_databases(shared)].concat();
+        for text in found.iter().filter(|text| !told.contains(*text)) {
+            tracing::warn!("{text}");
+        }
+        told = found;
+        tokio::time::sleep(CHECK).await;
+    }
+}
+
+fn of_databases(shared: &Shared) -> Vec<String> {
+    let consistency = shared.settings.consistency;
+    let policy = shared.settings.maxmemory_policy.filter(|_| shared.has_set_policy.load(Relaxed));
+    let mut found = Vec::new();
+    for number in 0..DATABASES {
+        let Some(table) = shared.node.raw_table(&usual_name(number)) else { continue };
+        let declared = table.declaration();
+        if declared.consistency != consistency {
+            found.push(format!(
+                "--consistency {consistency} does not apply to database {number}, which exists and \
+                 is {}; use `tombolo alter`, or to or from strict copy its keys to a new table",
+                declared.consistency
+            ));
+        }
+        let can_evict = declared.kind != Kind::Bag && !table.is_strict();
+        if let Some(policy) = policy.filter(|policy| *policy != declared.evict) {
+            let remedy = if can_evict { "CONFIG SET changes that" } else { "it cannot evict" };
+            found.push(format!(
+                "--maxmemory-policy {policy} does not apply to database {number}, which has {}; \
+                 {remedy}",
+                declared.evict
+            ));
+        }
+    }
+    found
+}
