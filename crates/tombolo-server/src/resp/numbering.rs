@@ -1,5 +1,7 @@
 //! Database numbers that clients give to tables.
 
+use std::time::{Duration, Instant};
+
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
@@ -9,6 +11,9 @@ use super::own_tables::{own_table, save};
 use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::PATIENCE;
+
+/// Interval at which a blank node is looked at again.
+const LOOK: Duration = Duration::from_millis(10);
 
 impl Shared {
     /// Returns the table name for each database number, starting at 0.
@@ -23,7 +28,7 @@ impl Shared {
 
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
-        let is_blank = self.node.admin().is_blank();
+        let is_blank = self.stays_blank().await;
         self.numbers_known().await?;
         let name = self.table_name(number);
         // The number may be that of a strict table, whose clients must not get a second copy.
@@ -36,6 +41,20 @@ impl Shared {
         open(&self.node, &name, self.settings.consistency, self.eviction_policy(), PATIENCE)
             .await
             .map_err(failure::of_create)
+    }
+
+    /// Returns true if the node is blank, and its peers do not end that soon. A node is ready after
+    /// the sync with one peer, and blank until those with the others have ended too.
+    async fn stays_blank(&self) -> bool {
+        let deadline = Instant::now() + PATIENCE;
+        while self.node.admin().is_blank() {
+            let may_end = self.default_table.is_writable() && !self.node.other_nodes().is_empty();
+            if !may_end || Instant::now() >= deadline {
+                return true;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        false
     }
 
     /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
