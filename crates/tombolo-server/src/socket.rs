@@ -85,14 +85,6 @@ impl Socket {
             Socket::Tls(stream) => at_once(|context| Pin::new(stream).poll_flush(context)),
         }
     }
-
-    /// Resolves when a write may succeed.
-    pub(crate) async fn writable(&self) -> io::Result<()> {
-        match self {
-            Socket::Plain(stream) => stream.writable().await,
-            Socket::Tls(stream) => stream.get_ref().0.writable().await,
-        }
-    }
 }
 
 /// Polls once with a no-op waker. The caller waits for the socket by other means.

@@ -2,7 +2,7 @@
 
 use std::{
     io::{ErrorKind, Read, Write},
-    net::TcpStream,
+    net::{Shutdown, TcpStream},
     thread,
     time::Duration,
 };
@@ -308,18 +308,53 @@ fn values_over_the_limit_are_refused_and_not_kept() {
 }
 
 #[test]
-fn a_client_that_does_not_read_is_held_back() {
+fn the_commands_of_a_client_that_does_not_read_wait_within_the_budget() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
     client.command(&[b"SET", b"large", &vec![b'v'; 1 << 20]]);
     client.expect("+OK\r\n");
-    let timeout = Some(Duration::from_millis(500));
-    client.stream.set_write_timeout(timeout).unwrap();
-    // The replies to all these commands would take 1 TiB, so sending has to block at some point.
-    let many = "get large\r\n".repeat(10_000);
-    let blocked = (0..100).find_map(|_| client.stream.write_all(many.as_bytes()).err());
-    let kind = blocked.expect("the server takes no more").kind();
-    assert!(matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{kind:?}");
+    client.ask("config set maxmemory 1", "+OK|");
+    client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.send("get large\r\n".repeat(100) + "del large\r\n");
+    let many = "get large\r\n".repeat(100_000);
+    let closed = (0..100).find_map(|_| client.stream.write_all(many.as_bytes()).err());
+    let kind = closed.expect("the server takes no more").kind();
+    assert!(matches!(kind, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe), "{kind:?}");
+    server.connect().ask("exists large", ":1|");
+}
+
+#[test]
+fn a_client_may_send_a_whole_pipeline_before_it_reads() {
+    // Together far more than the sockets hold, in both directions.
+    const ROUNDS: usize = 400;
+    let value = vec![b'v'; 100_000];
+    for (server, closes) in crate::support::pair().iter().zip([true, false]) {
+        let mut client = server.connect();
+        client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+        client.ask("set n 0", "+OK|");
+        for _ in 0..ROUNDS {
+            client.command(&[b"ECHO", &value]);
+            client.command(&[b"INCR", b"n"]);
+        }
+        if closes {
+            client.stream.shutdown(Shutdown::Write).unwrap();
+        }
+        for round in 1..=ROUNDS {
+            assert!(client.bulk() == value);
+            assert_eq!(client.reply(), round);
+        }
+    }
+}
+
+#[test]
+fn a_command_that_arrives_while_the_last_reply_is_blocked_is_executed() {
+    let (_server, mut client) = crate::support::server();
+    let value = vec![b'v'; 16 << 20];
+    client.command(&[b"ECHO", &value]);
+    client.line();
+    client.send("ping\r\n");
+    assert!(client.exactly(value.len()) == value);
+    client.expect("+PONG\r\n");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! are acknowledged, and sends all replies at once.
 
 mod input;
+mod output;
 mod read_buffer;
 mod stall;
 mod waiting;
@@ -10,7 +11,6 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -55,6 +55,8 @@ pub(crate) struct Connection {
     reply: Reply,
     /// Deadline for the rest of a partly received request.
     unfinished: Stall,
+    /// True if input has arrived during a write, and no command was executed since.
+    has_read_ahead: bool,
     /// Deadline for the authentication.
     login: Option<Instant>,
     /// Number of further commands that travel to the leader alone, because it has refused them
@@ -103,6 +105,7 @@ impl Connection {
             session: Session::new(shared, client),
             reply: Reply::default(),
             unfinished: Stall::default(),
+            has_read_ahead: false,
             login: None,
             singly: 0,
             pinned: None,
@@ -141,11 +144,12 @@ impl Connection {
     }
 
     fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Event>> {
+        if self.has_read_ahead {
+            return Poll::Ready(Ok(Event::Input));
+        }
         if let Poll::Ready(received) = self.poll_receive(context) {
             let received = received?;
-            self.session.barrier.expire();
-            self.unfinished.moved(received);
-            self.session.meter.moved(received);
+            self.note_input(received);
             return Poll::Ready(Ok(if received == 0 { Event::End } else { Event::Input }));
         }
         // A change of the user's rights also wakes the connection, without any input.
@@ -161,6 +165,12 @@ impl Connection {
             return Poll::Ready(arrived.map(|()| Event::Message));
         }
         self.session.listening.poll_write(context, &mut self.reply).map_ok(|()| Event::Message)
+    }
+
+    fn note_input(&mut self, bytes: usize) {
+        self.session.barrier.expire();
+        self.unfinished.moved(bytes);
+        self.session.meter.moved(bytes);
     }
 
     /// The time at which the connection is closed unless input arrives.
@@ -271,6 +281,7 @@ impl Connection {
             return BatchEnd::Close;
         }
         self.session.meter.restart();
+        self.has_read_ahead = false;
         let mut executed = 0;
         // Number of upcoming commands whose records are already prefetched.
         let mut fetched = 0;
@@ -380,48 +391,6 @@ impl Connection {
             monitoring.write(&mut self.reply, REPLY_LIMIT);
         }
         self.write_reply().await
-    }
-
-    /// Writes the reply buffer to the socket, and empties it.
-    async fn write_reply(&mut self) -> io::Result<()> {
-        self.hold()?;
-        let mut rest = self.reply.bytes();
-        let mut stall = Stall::default();
-        loop {
-            // TLS may still buffer written data, so flush after the last byte.
-            let written = if rest.is_empty() {
-                self.stream.try_flush().map(|()| 0)
-            } else {
-                self.stream.try_write(rest)
-            };
-            match written {
-                Ok(_) if rest.is_empty() => break,
-                Ok(written) => {
-                    rest = &rest[written..];
-                    stall.moved(written);
-                    self.session.meter.moved(written);
-                    if !rest.is_empty() {
-                        self.session.give_way().await;
-                    }
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let deadline = stall.deadline(self.session.shared.settings.stall_timeout);
-                    tokio::select! {
-                        writable = timeout_at(deadline, self.stream.writable()) => writable
-                            .map_err(|_| io::Error::other("the client reads no replies"))??,
-                        // A subscriber that does not read is disconnected as soon as its queue
-                        // overflows.
-                        error = self.session.listening.cut_off() => return Err(error),
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        let counters = &self.session.shared.counters;
-        counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
-        // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
-        self.reply.sent(2 * REPLY_LIMIT);
-        self.hold()
     }
 
     /// Closes the connection after the client has read the last reply. Unread input in a socket

@@ -48,9 +48,8 @@ impl ReadBuffer {
         if self.bytes.capacity() == 0 {
             self.bytes = SPARE.take();
         }
-        if self.start > 0 {
-            // The rest is the beginning of an incomplete command. It moves to the front, once per
-            // read.
+        // Moving the rest of a long pipeline for every read would take quadratic time.
+        if self.start > self.unread().len() / 4 {
             self.bytes.drain(..self.start);
             self.start = 0;
         }

@@ -24,6 +24,9 @@ use crate::resp::export::Pieces;
 use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
 
+/// Bytes of input behind a command that may travel with it. The read buffer can have far more.
+const GATHERED: usize = 256 << 10;
+
 impl Connection {
     /// Takes the current command from `step` to its end, and consumes its `size` bytes.
     pub(super) async fn finish(&mut self, mut step: Step, size: usize) -> io::Result<()> {
@@ -266,7 +269,8 @@ impl Connection {
 
     /// Offers the complete commands behind the current one to a pipeline. Consumes nothing.
     fn gather(&mut self, pipeline: &mut Pipeline, size: usize) {
-        let mut input = &self.read_buffer.unread()[size..];
+        let behind = &self.read_buffer.unread()[size..];
+        let mut input = &behind[..behind.len().min(GATHERED)];
         // Parse as authenticated, because the current command has passed its checks.
         while let Ok(Advance { used, outcome: Outcome::Command }) = self.parser.advance(input, true)
         {
