@@ -27,6 +27,9 @@ const PROPOSAL: &str = "tombolo.proposal";
 /// Name of the procedure that restores saved keys.
 const RESTORE: &str = "tombolo.restore";
 
+/// Name in a call that withdraws a request. A leader without it refuses the call, to no effect.
+const WITHDRAWAL: &str = "tombolo.withdrawal";
+
 /// Number of bytes that most calls take without their argument.
 const HEADER: usize = 64;
 
@@ -80,6 +83,18 @@ impl<'a> Call<'a> {
     /// has no results.
     pub fn of_restore(pieces: &'a [u8]) -> Call<'a> {
         Call { procedure: RESTORE, argument: pieces, ..Call::default() }
+    }
+
+    /// Encodes the call that drops the same asker's request `number`, if that still waits at the
+    /// leader. It does not wait for its own turn there, and runs no procedure.
+    pub fn withdrawal(number: u64) -> Arc<[u8]> {
+        Call { procedure: WITHDRAWAL, argument: &number.to_be_bytes(), ..Call::default() }.encode()
+    }
+
+    /// Returns the number of the request to drop, if this is a [`Call::withdrawal`].
+    pub fn withdrawn(&self) -> Option<u64> {
+        let number = self.argument.try_into().ok().filter(|_| self.procedure == WITHDRAWAL);
+        number.map(u64::from_be_bytes)
     }
 
     /// Decodes the answer to [`Call::of_operations`]. `None` if the bytes are no such answer.

@@ -176,7 +176,10 @@ impl Shared {
     pub(crate) fn enforce_rights(&self, own: Option<u64>) {
         let users = self.users.all();
         for client in self.registry.clients() {
-            let is_deleted = !users.contains_key(&client.details().user);
+            let details = client.details();
+            let is_another = |user: &Arc<User>| details.user_id.is_some_and(|id| id != user.id);
+            let is_deleted = users.get(&details.user).is_none_or(is_another);
+            drop(details);
             if is_deleted && Some(client.id) != own {
                 client.kill();
             } else {

@@ -13,6 +13,7 @@ mod eviction;
 mod export;
 mod history;
 mod http;
+mod killing;
 mod kinds;
 mod limits;
 mod mixed;

@@ -10,7 +10,9 @@ use crate::shared::queue::Job;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Incarnation, Millis, Refused, Reply, Request, Served, TableId};
+use tombolo_core::{
+    Done, Incarnation, Millis, Refused, Reply, Request, RequestId, Served, TableId,
+};
 use tombolo_data::{Call, Draft, Halt, Transaction};
 
 impl Engine {
@@ -19,6 +21,11 @@ impl Engine {
     pub(crate) fn serve(self: &Arc<Self>, id: TableId, asker: Incarnation, request: Request) {
         let Some(table) = self.table(id) else { return };
         let call = Call::decode(&request.call);
+        if let Some(number) = call.as_ref().and_then(Call::withdrawn) {
+            table.queue.withdraw(RequestId { number, ..request.id });
+            let done = Served::Reply(Reply::Done(Done::default()));
+            return self.answer_served(&table, asker, &request, done);
+        }
         // Neither a long call nor a resolver of the program may hold up this thread.
         let is_long = call.as_ref().is_some_and(|call| call.is_long) || table.asks_the_program();
         if !is_long && !table.queue.is_busy() {

@@ -8,11 +8,15 @@ use crate::shared::SharedTable;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Asking, Reply, RequestId, TableId};
+use tombolo_data::Call;
+
+/// Milliseconds for which the withdrawal of a request waits for a leader.
+const WITHDRAWAL_WAITS: u32 = 5_000;
 
 /// Guard of a request without an answer. If its caller goes away, this node neither executes nor
-/// repeats the request. A leader that has it already may still execute it.
+/// repeats the request. Another leader is told to drop it, but may have begun it by then.
 struct UnderWay<'a> {
-    engine: &'a Engine,
+    engine: &'a Arc<Engine>,
     table: TableId,
     id: RequestId,
 }
@@ -21,10 +25,24 @@ impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
         self.engine.callers.leave(self.id);
         self.engine.node.lock_for(None).give_up(self.table, self.id);
+        self.engine.spawn(Arc::clone(self.engine).withdraw(self.table, self.id));
     }
 }
 
 impl Engine {
+    /// Tells the leader to drop a request that may wait there. Nobody waits for the reply.
+    async fn withdraw(self: Arc<Self>, table: TableId, id: RequestId) {
+        let Some(table) = self.table(table) else { return };
+        let call = Call::withdrawal(id.number);
+        let asking =
+            Asking { call, copies: Some(1), timeout: WITHDRAWAL_WAITS, after: table.written() };
+        table.congestion().eased().await;
+        let mut node = self.node.lock_for(Some(&table));
+        let (_, effects) = node.request(steady(), table.id, asking);
+        self.carry_out(&node, effects);
+        self.mesh.schedule_flush();
+    }
+
     /// Has the leader of `table` execute an operation. When this returns, this node has the write
     /// that the reply names. [`Reply::Uncertain`] comes with the name of the leader, if it is
     /// known.

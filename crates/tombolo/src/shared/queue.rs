@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use tombolo_core::{Incarnation, Millis, Request};
+use tombolo_core::{Incarnation, Millis, Request, RequestId};
 
 /// A request that waits, or is being executed.
 pub(crate) struct Job {
@@ -67,6 +67,12 @@ impl Queue {
         let mut jobs = self.jobs.lock();
         jobs.push_back(Arc::clone(job));
         !self.is_busy.swap(true, Relaxed)
+    }
+
+    /// Drops the attempts of a request that have not begun.
+    pub(crate) fn withdraw(&self, id: RequestId) {
+        let mut is_running = true;
+        self.jobs.lock().retain(|job| std::mem::take(&mut is_running) || job.request.id != id);
     }
 
     /// Ends a job, and returns the next one. With `None` the thread's work is over.

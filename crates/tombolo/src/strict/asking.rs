@@ -10,16 +10,41 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tombolo_core::{Reply, RequestId};
+use tombolo_data::Call;
 
 /// Interval at which a waiting caller checks that its node still has a leader.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Removes a caller that goes away.
-struct Waiting<'s>(&'s Strict, u64);
+/// Removes a caller that goes away, and withdraws its call.
+struct Waiting<'s> {
+    strict: &'s Strict,
+    number: u64,
+    /// The place of the call, if another node has it.
+    sent: Option<Destination>,
+}
+
+/// A table on the leader of a reign.
+struct Destination {
+    link: Arc<Link>,
+    reign: u64,
+    table: u64,
+}
+
+impl Destination {
+    fn send(&self, strict: &Strict, number: u64, call: &[u8]) {
+        let head = Message::Request { reign: self.reign, table: self.table, number };
+        self.link.send_strict(false, &[&encode(&head), call]);
+        strict.engine.mesh.schedule_flush();
+    }
+}
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.0.callers.lock().remove(&self.1);
+        let is_unanswered = self.strict.callers.lock().remove(&self.number).is_some();
+        if let Some(leader) = self.sent.as_ref().filter(|_| is_unanswered) {
+            let number = self.strict.requests.fetch_add(1, Relaxed);
+            leader.send(self.strict, number, &Call::withdrawal(self.number));
+        }
     }
 }
 
@@ -132,18 +157,19 @@ impl Strict {
         callers.insert(number, caller);
         drop(callers);
         let call = call.cloned().unwrap_or_default();
-        match way {
+        let sent = match way {
             Some(link) => {
-                let head = Message::Request { reign: reign.id, table: table.id.0, number };
-                link.send_strict(false, &[&encode(&head), &call]);
-                self.engine.mesh.schedule_flush();
+                let leader = Destination { link, reign: reign.id, table: table.id.0 };
+                leader.send(self, number, &call);
+                (!call.is_empty()).then_some(leader)
             }
             None => {
                 let id = RequestId { origin: self.me(), number };
                 self.enqueue(table.id, Job { id, reign: reign.id, call, _memory: None });
+                None
             }
-        }
-        Some((Waiting(self, number), replied))
+        };
+        Some((Waiting { strict: self, number, sent }, replied))
     }
 
     /// Waits for `event`, unless this node is without a leader for `patience`, or ends.

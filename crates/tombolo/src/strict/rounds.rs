@@ -93,6 +93,10 @@ impl Strict {
         if !self.engine.table(table).is_some_and(|table| table.is_strict) {
             return self.reply(job.id, *self.applied.borrow(), Err(Refusal::Again));
         }
+        if let Some(number) = Call::decode(&job.call).and_then(|call| call.withdrawn()) {
+            let id = RequestId { number, ..job.id };
+            return self.change_queue(table, |queue| queue.calls.retain(|job| job.id != id));
+        }
         self.change_queue(table, |queue| match job.call.is_empty() {
             true if queue.is_held_up => self.confirm_aside(vec![job]),
             true => queue.barriers.push(job),

@@ -185,6 +185,8 @@ pub(crate) struct Details {
     pub(crate) name: String,
     /// Name of the user that the client has authenticated as.
     pub(crate) user: String,
+    /// The id of that user. `None` without a login that the cluster's users have confirmed.
+    pub(crate) user_id: Option<u64>,
     pub(crate) library_name: String,
     pub(crate) library_version: String,
     pub(crate) protocol: Protocol,

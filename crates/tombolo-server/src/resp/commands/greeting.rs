@@ -84,6 +84,7 @@ fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let mut details = session.client.details();
     details.name.clear();
     details.user.clone_from(&session.login.name);
+    details.user_id = None;
     details.protocol = Protocol::Resp2;
     details.cache = None;
     reply.protocol = Protocol::Resp2;

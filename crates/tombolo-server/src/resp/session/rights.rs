@@ -37,11 +37,18 @@ impl Session {
             self.log_refusal("auth", self.context(), command, Some(name));
             return Err(Failure::WrongPassword);
         };
-        self.client.details().user.clone_from(&name);
         self.login = Login { name, user, is_done: true, is_unrestricted: false, generation, early };
         self.login.is_unrestricted = self.login.needs_no_checks();
+        self.note_user();
         self.shared.registry.authenticated(self.client.id);
         Ok(())
+    }
+
+    /// Records the user for CLIENT LIST, and for the end of a deleted user's connections.
+    fn note_user(&self) {
+        let mut details = self.client.details();
+        details.user.clone_from(&self.login.name);
+        details.user_id = self.login.early.is_none().then_some(self.login.user.id);
     }
 
     /// Applies changes of the connection's user. Returns false if the connection must close,
@@ -67,6 +74,7 @@ impl Session {
         }
         self.login.user = user;
         self.login.is_unrestricted = self.login.needs_no_checks();
+        self.note_user();
         // These would go on sending data to a client whose early login turned out to be wrong.
         if !self.login.is_done && (self.listening.is_subscribed() || self.tracking.is_some()) {
             return false;

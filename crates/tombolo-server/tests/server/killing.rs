@@ -1,0 +1,122 @@
+//! The work of a client that is thrown out is dropped, wherever it waits.
+
+use std::net::TcpStream;
+use std::sync::{Mutex, mpsc};
+use std::thread;
+use std::time::Duration;
+
+use crate::support::{Client, Server, strict_trio, trio, until};
+use tombolo::{Ack, raw::Call};
+use tombolo_server::resp::Settings;
+
+/// One write for each way to the leader.
+const WRITES: [&str; 5] = [
+    "set a 1",
+    "incr b\r\nincr c",
+    "multi\r\nset d 1\r\nexec",
+    "eval \"redis.call('set', 'e', 1)\" 0",
+    "flushdb",
+];
+
+/// Calls `meanwhile` while a long call keeps the leader of database 0 busy.
+fn while_busy(servers: &[Server], meanwhile: impl FnOnce()) {
+    let (begins, has_begun) = mpsc::channel();
+    let mut holds = Vec::new();
+    for server in servers {
+        let (hold, released) = mpsc::channel::<()>();
+        holds.push(hold);
+        let released = Mutex::new(released);
+        let begins = begins.clone();
+        server.node.set_procedure("busy", move |at, _| {
+            let _ = begins.send(());
+            let wait = || released.lock().unwrap().recv_timeout(Duration::from_millis(50));
+            // A call without progress would be given up.
+            while wait() == Err(mpsc::RecvTimeoutError::Timeout) {
+                at.meter().unwrap().check(0);
+            }
+            Vec::new()
+        });
+    }
+    let table = servers[0].node.raw_table("default").unwrap();
+    let busy = thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let call = Call { procedure: "busy", long: true, ..Call::default() };
+        runtime.block_on(table.call(call, Ack::All, Duration::from_secs(30))).unwrap();
+    });
+    has_begun.recv().unwrap();
+    meanwhile();
+    drop(holds);
+    busy.join().unwrap();
+}
+
+/// Waits until the leader has what the nodes have sent so far, by writes to another table.
+fn pass_the_links(servers: &[Server]) {
+    for server in servers {
+        let mut client = server.connect();
+        client.ask("select 1", "+OK|");
+        for _ in 0..20 {
+            assert!(client.call("incr n").is_number());
+        }
+    }
+}
+
+fn send_writes(server: &Server, user: &str) -> [Client; 5] {
+    WRITES.map(|write| {
+        let mut client = server.connect_as(user, "pw");
+        client.send(format!("{write}\r\n"));
+        client
+    })
+}
+
+fn post_write(server: &Server) -> Client {
+    let mut client = Client { stream: TcpStream::connect(server.http).unwrap() };
+    client.stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.send(
+        "POST /api/v1/records/set?table=default&key=f&value=1 HTTP/1.1\r\n\
+         Authorization: Bearer deleted:pw\r\n\r\n",
+    );
+    client
+}
+
+fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server]) {
+    let mut admin = servers[0].connect();
+    admin.ask("set left 0", "+OK|");
+    let users = ["killed", "deleted", "replaced"];
+    for user in users {
+        admin.ask(&format!("acl setuser {user} on >pw ~* +@all"), "+OK|");
+    }
+    pass_the_links(servers);
+    while_busy(servers, || {
+        let mut clients = Vec::new();
+        for server in servers {
+            clients.extend(users.iter().flat_map(|user| send_writes(server, user)));
+            server.connect().send("incr left\r\n");
+        }
+        let posts: Vec<_> = servers.iter().map(post_write).collect();
+        pass_the_links(servers);
+        for server in servers {
+            assert_eq!(server.connect().call("client kill user killed"), WRITES.len());
+        }
+        admin.ask("acl deluser deleted replaced", ":2|");
+        admin.ask("acl setuser replaced on >other ~* +@all", "+OK|");
+        clients.iter_mut().for_each(Client::expect_end);
+        for mut post in posts {
+            assert!(post.line().starts_with("HTTP/1.1 40"));
+        }
+        pass_the_links(servers);
+    });
+    until("the others are served", || admin.call("incrby left 0") == servers.len());
+    admin.ask("keys *", "*1|$4|left|");
+}
+
+#[test]
+fn an_ordered_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
+    only_the_writes_of_clients_that_left_by_themselves_are_made(&trio());
+}
+
+#[test]
+fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
+    let dir = tempfile::tempdir().unwrap();
+    let servers = strict_trio(dir.path(), Settings::default());
+    only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
+}
