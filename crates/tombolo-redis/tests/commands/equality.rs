@@ -9,7 +9,7 @@ use proptest::{
 };
 use tombolo_redis::{Header, protocol::Protocol, spec::Run};
 
-use crate::support::{Database, TABLE, command, quote, spec_of};
+use crate::support::{Database, TABLE, command, paragraphs, plain, quote, spec_of};
 
 /// Calls the commands in its arguments, each of which begins with its number of words.
 const SCRIPT: &str = "local replies, at = {}, 1
@@ -18,14 +18,6 @@ const SCRIPT: &str = "local replies, at = {}, 1
         at = at + ARGV[at] + 1
     end
     return replies";
-
-fn paragraphs() -> impl Iterator<Item = Vec<&'static str>> {
-    include_str!("corpus.txt").split("\n\n").skip(1).map(|text| text.lines().collect())
-}
-
-fn plain(line: &str) -> &str {
-    line.trim_start_matches('!')
-}
 
 fn alone(database: &mut Database, protocol: Protocol, lines: &[&str]) -> Vec<String> {
     let header = Header { protocol, ..Header::default() };

@@ -9,5 +9,6 @@ mod keys;
 mod metering;
 mod order;
 mod restoring;
+mod rights;
 mod scripts;
 mod support;

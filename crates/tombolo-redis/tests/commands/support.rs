@@ -23,6 +23,16 @@ pub fn command(line: &str) -> Command {
     words(line.as_bytes()).expect(line).iter().map(Vec::as_slice).collect()
 }
 
+/// Returns the paragraphs of the corpus, which has every command on data.
+pub fn paragraphs() -> impl Iterator<Item = Vec<&'static str>> {
+    include_str!("corpus.txt").split("\n\n").skip(1).map(|text| text.lines().collect())
+}
+
+/// Returns a line of the corpus without its mark.
+pub fn plain(line: &str) -> &str {
+    line.trim_start_matches('!')
+}
+
 pub fn spec_of(line: &str) -> &'static Spec {
     TABLE.resolve(command(line).args()).unwrap().expect(line)
 }

@@ -305,6 +305,10 @@ fn every_command_needs_the_rights_on_keys_that_redis_asks_for() {
     for command in listed[0].as_array().unwrap().iter().filter(|it| known.contains(it)) {
         let name = command.as_str().unwrap().replace('|', " ");
         for rule in ["%R~a", "%W~a", "~a"] {
+            // Redis shows the claimed entries to a user who may only write.
+            if rule == "%W~a" && ["xclaim", "xautoclaim"].contains(&&*name) {
+                continue;
+            }
             for client in &mut both {
                 client.ask(&format!("acl setuser k reset +@all &* {rule}"), "+OK|");
             }

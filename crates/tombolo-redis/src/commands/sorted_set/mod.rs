@@ -23,7 +23,8 @@ pub(super) use scores::{store, zadd};
 pub(super) const ROWS: &[Spec] = &[
     row("zadd", -4, WRITE | FAST, ONE,
         "key [NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]",
-        "Adds members, or changes their scores.", Data(scores::zadd)).routed_by(scores::zadd_route),
+        "Adds members, or changes their scores.", Data(scores::zadd)).routed_by(scores::zadd_route)
+        .needs_by(scores::zadd_needs),
     row("zincrby", 4, WRITE | FAST | LEADER, ONE, "key increment member",
         "Adds to the score of a member.", Data(scores::zincrby)).shows_content(),
     row("zrem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.",

@@ -9,7 +9,7 @@ use crate::{
         waits::Popped,
     },
     protocol::{Args, Failure, Protocol, Reply, parse_float},
-    spec::{Done, Executed, Route},
+    spec::{Access, Done, Executed, Route},
 };
 
 /// Options of ZADD.
@@ -78,6 +78,12 @@ impl Options {
 
 fn parse_score(text: &[u8]) -> Result<f64, Failure> {
     parse_float(text).ok_or(Failure::NotFloat)
+}
+
+/// Returns the rights that ZADD needs. With INCR it shows the score, as ZINCRBY does.
+pub(super) fn zadd_needs(args: Args<'_>) -> Access {
+    let shows_score = Options::parse(args).is_ok_and(|(options, _)| options.increment);
+    if shows_score { Access::BOTH } else { Access::WRITE }
 }
 
 pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

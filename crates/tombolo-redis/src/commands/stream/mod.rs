@@ -55,10 +55,11 @@ pub(super) const ROWS: &[Spec] = &[
     row("xclaim", -6, WRITE | FAST | LEADER, ONE,
         "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-milliseconds] \
          [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
-        "Gives pending entries to another consumer.", Data(pending::xclaim)),
+        "Gives pending entries to another consumer.", Data(pending::xclaim)).shows_content(),
     row("xautoclaim", -6, WRITE | FAST | LEADER, ONE,
         "key group consumer min-idle-time start [COUNT count] [JUSTID]",
-        "Finds idle pending entries, and gives them to a consumer.", Data(pending::xautoclaim)),
+        "Finds idle pending entries, and gives them to a consumer.", Data(pending::xautoclaim))
+        .shows_content(),
     Spec::container("xgroup", Group::Stream, "Changes of consumer groups."),
     row("xgroup|create", -5, WRITE | LEADER, SECOND,
         "key group id|$ [MKSTREAM] [ENTRIESREAD entries-read]",

@@ -1,0 +1,47 @@
+//! No content reaches a user who may only write.
+
+use std::collections::BTreeSet;
+
+use tombolo_redis::acl::{Request, User};
+
+use crate::support::{Database, TABLE, command, paragraphs, plain, spec_of};
+
+/// Commands whose numbers tell only of existence, of sizes, or of what they have changed.
+const COUNTS: &str = "append dbsize del exists expire expireat geoadd hdel hexists hexpire \
+    hexpireat hlen hpersist hpexpire hpexpireat hset hsetex hsetnx hstrlen linsert llen lpush \
+    lpushx lrem memory|usage msetnx object|refcount persist pexpire pexpireat pfadd rpush rpushx \
+    sadd scard setnx setrange sismember srem strlen touch unlink xack xdel xgroup|createconsumer \
+    xgroup|delconsumer xgroup|destroy xlen xtrim zadd zcard zrem zremrangebylex zremrangebyrank \
+    zremrangebyscore";
+
+/// Commands whose texts are names of keys or of types, a new id, or not from the table.
+const NAMES: &str = "echo keys object|encoding randomkey scan time type xadd";
+
+#[test]
+fn a_command_that_returns_content_needs_the_right_to_read() {
+    let writer = User::parse(b"on %W~* +@all", &TABLE);
+    let mut with_numbers = BTreeSet::new();
+    let mut with_texts = BTreeSet::new();
+    for lines in paragraphs() {
+        let mut database = Database::new();
+        for line in lines.into_iter().map(plain) {
+            let reply = database.run(line);
+            let spec = spec_of(line);
+            let words = command(line);
+            let database = &|_| String::new();
+            let request = Request { spec, args: words.args(), table: "", database };
+            if writer.check(&request).is_err() || reply.starts_with('-') {
+                continue;
+            }
+            for word in reply.split_whitespace() {
+                match word.as_bytes() {
+                    b"+OK" | b"$-1" | [b'*', ..] => {}
+                    [b':', ..] => with_numbers.extend([spec.name]),
+                    _ => with_texts.extend([spec.name]),
+                }
+            }
+        }
+    }
+    assert_eq!(with_texts, NAMES.split(' ').collect(), "a row lacks `shows_content`");
+    assert_eq!(with_numbers, COUNTS.split(' ').collect(), "a row lacks `shows_content`");
+}
