@@ -370,6 +370,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         let grows = |(record, value): &(&[u8], &[u8])| {
             grows(record, value, self.table.largest_value(record), self.pressure)
+                && !is_bookkeeping(record, value, self.records, self.now)
         };
         let bytes = values.filter(grows).map(size).sum();
         if bytes == 0 || self.evict_for(bytes, is_spared) {
@@ -516,6 +517,15 @@ pub(crate) fn grows(record: &[u8], value: &[u8], held: Option<usize>, pressure: 
     let is_read =
         matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
     !is_free && !is_read && held.is_none_or(|held| held < value.len())
+}
+
+/// Returns true for the ids and counts of a stream that exists. Removing entries writes them too,
+/// and a stream has only one such record for each writer.
+pub(crate) fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
+    let subject = Subject::of(record);
+    subject.stream_part() == Some(StreamPart::Run)
+        && !subject.sets_last_id(value)
+        && all.collection(subject.key, now).is_some()
 }
 
 fn changes_of<'c>(

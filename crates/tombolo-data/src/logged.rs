@@ -7,7 +7,7 @@
 //! request that wrote.
 
 use crate::call::{Call, Procedure};
-use crate::commit::Writer;
+use crate::commit::{Writer, is_bookkeeping};
 use crate::rules::Pressure;
 use crate::subject::Subject;
 use crate::transaction::Transaction;
@@ -197,7 +197,10 @@ fn has_room(transaction: &Transaction<'_>, step: &Step<'_>, pressure: Pressure) 
     let grows = |(record, change): (&[u8], Change<'_>)| {
         let mut held = None;
         records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
-        change.value().is_some_and(|value| crate::commit::grows(record, value, held, pressure))
+        change.value().is_some_and(|value| {
+            crate::commit::grows(record, value, held, pressure)
+                && !is_bookkeeping(record, value, *records, start.now)
+        })
     };
     pressure < Pressure::Full && records.bytes().saturating_add(pending) <= start.rules.max_bytes
         || !step.writes.iter().map(Logged::change).any(grows)

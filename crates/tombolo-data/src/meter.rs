@@ -70,6 +70,12 @@ pub trait Overseer: Send + Sync {
 
     /// Number of further bytes that the transaction could allocate at nobody's expense.
     fn room(&self) -> usize;
+
+    /// Notes that further allocations serve to remove data, which a full node must allow.
+    fn begin_removal(&self) {}
+
+    /// Notes the end of a removal. `kept` bytes of its memory are for the client, as a reply is.
+    fn end_removal(&self, _kept: usize) {}
 }
 
 /// Counts the work of one transaction at a time. Clones share the count.
@@ -179,6 +185,12 @@ impl Meter {
     /// Number of further bytes that the transaction could allocate at nobody's expense.
     pub fn room(&self) -> usize {
         self.0.overseer.as_ref().map_or(usize::MAX, |overseer| overseer.room())
+    }
+
+    /// Returns the overseer, which only a long transaction has.
+    #[inline]
+    pub fn overseer(&self) -> Option<&dyn Overseer> {
+        self.0.overseer.as_deref()
     }
 
     /// Uses up the allowance, for work that is known to exceed it.

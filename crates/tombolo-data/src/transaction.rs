@@ -248,11 +248,15 @@ impl<'a> Transaction<'a> {
     /// Asks the meter for the copies of keys and values that a commit makes: for the table, for its
     /// index and for the peers. The meter halts if they are not granted.
     pub fn announce_commit(&self) {
-        if let Some((meter, writes)) = self.meter.as_ref().zip(self.writes.as_ref()) {
-            let bytes: usize =
-                writes.iter().map(|(record, write)| record.len() + write.value.len()).sum();
-            meter.check(2 * bytes);
-        }
+        let Some((meter, writes)) = self.meter.as_ref().zip(self.writes.as_ref()) else { return };
+        let copies = |of_deletes: bool| -> usize {
+            let some = writes.iter().filter(|(_, it)| (it.kind == Kind::Delete) == of_deletes);
+            some.map(|(record, write)| 2 * (record.len() + write.value.len())).sum()
+        };
+        meter.overseer().inspect(|overseer| overseer.begin_removal());
+        meter.check(copies(true));
+        meter.overseer().inspect(|overseer| overseer.end_removal(0));
+        meter.check(copies(false));
     }
 
     /// Hints that these keys are about to be used. For some dozens that takes little longer than
@@ -275,6 +279,11 @@ impl<'a> Transaction<'a> {
     /// Returns true if the table can have hashes, sets, sorted sets, lists and streams.
     pub fn takes_collections(&self) -> bool {
         self.start.rules.has_collections
+    }
+
+    /// Returns true if the table is strict.
+    pub fn is_strict(&self) -> bool {
+        self.start.rules.is_strict
     }
 
     /// Returns a random number, which is not fit for secrets (SplitMix64: Steele, Lea and Flood).

@@ -39,7 +39,7 @@ pub(super) fn limit(setting: MaxMemory) -> Option<u64> {
 
 /// Returns the memory that this process can use: that of the machine, or less by the limits of its
 /// control groups and its resource limits.
-fn granted() -> u64 {
+pub(super) fn granted() -> u64 {
     let system = sysinfo();
     let machine = system.totalram.saturating_mul(system.mem_unit.into());
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();

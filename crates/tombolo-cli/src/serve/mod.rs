@@ -115,6 +115,7 @@ async fn serve(
         // The start waits for the addresses to join. A signal must be able to interrupt that.
         () = signals.next() => return Ok(()),
     };
+    node.admin().set_granted_memory(memory::granted());
     info!(
         "{} of cluster {} serves RESP on {}, HTTP on {}, other nodes on {}",
         node.name(),

@@ -114,6 +114,34 @@ fn a_node_that_is_full_of_small_keys_can_be_flushed() {
 }
 
 #[test]
+fn a_node_beyond_its_limit_removes_more_than_the_budget_of_clients_holds() {
+    let node = small_node(&[]);
+    let mut client = connect(&node);
+    // The delete of each member has a copy of the key.
+    let key = &*"k".repeat(1_000);
+    let trim = "return redis.call('ltrim', KEYS[1], 0, 9)";
+    let list = ["'rpush', KEYS[1], 'v'", "LLEN"];
+    let cases: [(_, &[&[&str]]); 7] = [
+        (list, &[&["LTRIM", key, "0", "9"]]),
+        (list, &[&["MULTI"], &["LTRIM", key, "0", "9"], &["EXEC"]]),
+        (list, &[&["EVAL", trim, "1", key]]),
+        (list, &[&["LPOP", key, "4990"]]),
+        (["'sadd', KEYS[1], i", "SCARD"], &[&["SPOP", key, "4990"]]),
+        (["'zadd', KEYS[1], i, i", "ZCARD"], &[&["ZREMRANGEBYSCORE", key, "0", "4990"]]),
+        (["'xadd', KEYS[1], i, 'f', 'v'", "XLEN"], &[&["XTRIM", key, "MAXLEN", "10"]]),
+    ];
+    for ([add, count], removal) in cases {
+        let fill = format!("for i = 1, 5000 do redis.call({add}) end");
+        client.call(&["CONFIG", "SET", "maxmemory", "0"]).unwrap();
+        client.call(&["EVAL", &fill, "1", key]).unwrap();
+        client.call(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
+        let replies = client.pipeline(removal).unwrap();
+        assert_eq!(client.call(&[count, key]).unwrap(), Reply::Integer(10), "{add}: {replies:?}");
+        client.call(&["DEL", key]).unwrap();
+    }
+}
+
+#[test]
 fn a_script_is_killed_from_any_node_while_other_clients_are_served() {
     // The scripts would outlast the test.
     let nodes = trio(&["--ack-timeout", "10m"]);

@@ -1,6 +1,6 @@
 //! Counts, ranks, numbers of keys and other arguments that several groups have, by Redis's rules.
 
-use crate::protocol::{Args, DATABASES, Failure, parse_i64};
+use crate::protocol::{Args, Command, DATABASES, Failure, parse_i64};
 
 /// Error of an increment whose result would be infinite.
 pub(super) const NO_NUMBER: &str = "ERR increment would produce NaN or Infinity";
@@ -23,6 +23,12 @@ pub(super) fn ranks(start: i64, stop: i64, len: usize) -> std::ops::Range<usize>
     let start = from_start(start).max(0);
     let stop = from_start(stop).min(len - 1);
     if start > stop { 0..0 } else { start as usize..stop as usize + 1 }
+}
+
+/// Makes a command that takes a key and two ranks.
+pub(super) fn with_ranks(name: &str, key: &[u8], start: i64, stop: i64) -> Command {
+    let ranks = [start, stop].map(|rank| rank.to_string());
+    [name.as_bytes(), key, ranks[0].as_bytes(), ranks[1].as_bytes()].into_iter().collect()
 }
 
 /// Parses a number of keys and the keys. Returns the index of the next word, too.

@@ -17,7 +17,7 @@ pub(super) const ROWS: &[Spec] = &[
         .listed_in(&[Category::Keyspace]),
     row("flushdb", -1, WRITE | FLUSHES, NONE, "[ASYNC|SYNC]",
         "Deletes every key of the selected table.", Data(flushdb))
-        .listed_in(&[Category::Keyspace, Category::Dangerous]),
+        .listed_in(&[Category::Keyspace, Category::Dangerous]).removes(),
     row("time", 1, FAST | WHILE_JOINING, NONE, "", "The time in Unix seconds and microseconds.",
         Data(time)),
     Spec::container("memory", Group::Server, "Use of memory."),

@@ -17,7 +17,8 @@ use crate::{
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("sadd", -3, WRITE | FAST, ONE, "key member [member ...]", "Adds members.", Data(sadd)),
-    row("srem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.", Data(srem)),
+    row("srem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.", Data(srem))
+        .removes(),
     row("smembers", 2, READ, ONE, "key", "All members.", Data(smembers)),
     row("sismember", 3, READ | FAST, ONE, "key member", "Tests if a set has a member.",
         Data(sismember)).shows_no_content(),
@@ -28,7 +29,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("smove", 4, WRITE | FAST | LEADER, BOTH, "source destination member",
         "Moves a member to another set.", Data(smove)).needs(Access::BOTH, Access::WRITE),
     row("spop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
-        "Removes random members, and returns them.", Data(spop)).shows_content(),
+        "Removes random members, and returns them.", Data(spop)).shows_content().removes(),
     row("srandmember", -2, READ, ONE, "key [count]", "Random members.", Data(srandmember)),
     row("sunion", -2, READ, ALL, "key [key ...]", "The members of any of the sets.",
         Data(|at, args, reply| combine(at, args, reply, Operation::Union))),

@@ -1,6 +1,6 @@
 //! Execution of one command, which may be a script that executes others.
 
-use tombolo_data::{Halt, Transaction};
+use tombolo_data::{Halt, Meter, Transaction};
 
 use super::{
     header::Header,
@@ -11,7 +11,7 @@ use crate::{
     commands::{parse_database, pong},
     lua::{self, Ask, Script},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::{Done, Executed, READ, Run, ScriptKind, Spec, WRITE},
+    spec::{Done, Executed, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
     table::CommandTable,
 };
 
@@ -78,6 +78,8 @@ pub(super) struct Executor<'e> {
     pub(super) has_begun: bool,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
+    /// True while the commands are those of a script.
+    is_script: bool,
     /// Number of further commands that may be noted for MONITOR.
     shown: usize,
     /// Total size of the messages and the read keys that are noted for scripts, in bytes.
@@ -105,6 +107,7 @@ impl<'e> Executor<'e> {
             selected,
             has_begun: false,
             is_exec: false,
+            is_script: false,
             shown,
             noted: 0,
         }
@@ -144,6 +147,11 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
+        let borrows = spec.has(REMOVES)
+            && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
+        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
+            overseer.begin_removal();
+        }
         let done = transaction.attempt(|transaction| {
             transaction.meter().inspect(|meter| meter.earn(COMMAND + args.len(), args.size()));
             let charged = transaction.charge(WORD * args.len() as u64, args.size());
@@ -158,6 +166,10 @@ impl<'e> Executor<'e> {
                 false => Ok(executed),
             }
         });
+        if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
+            // A script frees the whole buffer of a reply, which may have twice its size.
+            overseer.end_removal((reply.len() - start) * if self.is_script { 2 } else { 1 });
+        }
         if done.is_err() {
             reply.truncate(start);
             self.notes.messages.truncate(messages);
@@ -260,11 +272,13 @@ impl<'e> Executor<'e> {
         let start = reply.len();
         let began = self.notes.mark();
         self.script_began = began;
+        self.is_script = true;
         let done = limits.with_growing_memory(|| {
             reply.truncate(start);
             self.notes.rewind(began);
             transaction.attempt(|at| self.run_script(at, &script, only_reads, &limits, reply))
         });
+        self.is_script = false;
         self.limits = Some(limits);
         done
     }

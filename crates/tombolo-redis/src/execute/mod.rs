@@ -5,9 +5,11 @@ mod call;
 mod executor;
 mod header;
 mod notes;
+mod portions;
 
 pub use answer::{Answer, Ended, Replies};
 pub use call::{Call, PIPELINE_REPLIES, PROCEDURE, serve};
 pub use executor::execute;
 pub use header::{Header, Source};
 pub use notes::{Called, Message, Notes, Refusal};
+pub use portions::Portions;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::{
     category::{Category, Group},
     keys::{Access, Channels, Keys, NONE, ONE, Scope, Store},
-    run::{Done, Route, Run, Wait},
+    run::{Divide, Done, Route, Run, Wait},
 };
 use crate::protocol::{Args, Failure, Reply, parse_i64};
 
@@ -32,6 +32,8 @@ pub const MAY_REPLICATE: u16 = 1 << 9;
 pub const WHILE_JOINING: u16 = 1 << 10;
 /// Flag: the command deletes every key of the selected table.
 pub const FLUSHES: u16 = 1 << 11;
+/// Flag: the command only removes data, so a node that is full must find the memory to run it.
+pub const REMOVES: u16 = 1 << 12;
 
 /// Description and implementation of a command or subcommand.
 #[derive(Clone, Copy)]
@@ -67,6 +69,7 @@ pub struct Spec {
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
     route: Option<fn(Args<'_>) -> Route>,
+    pub(crate) divide: Option<Divide>,
     /// Answers a script that calls this command of the server.
     pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> Done>,
 }
@@ -109,6 +112,7 @@ pub(crate) const fn row(
         needs_on_all: None,
         scope: None,
         route: None,
+        divide: None,
         in_script: None,
     }
 }
@@ -197,6 +201,16 @@ impl Spec {
         Spec { route: Some(route), ..self }
     }
 
+    /// Says that the command only removes data.
+    pub(crate) const fn removes(self) -> Spec {
+        Spec { flags: self.flags | REMOVES, ..self }
+    }
+
+    /// Says that the command only removes data, and how it can do so in portions.
+    pub(crate) const fn removes_in_portions(self, divide: Divide) -> Spec {
+        Spec { divide: Some(divide), ..self.removes() }
+    }
+
     /// Lets scripts call a command of the server. They get their reply from `answer`.
     pub const fn in_script(self, answer: fn(Args<'_>, &mut Reply) -> Done) -> Spec {
         Spec { in_script: Some(answer), ..self }
@@ -237,6 +251,12 @@ impl Spec {
     #[inline]
     pub fn counts_as_write(&self) -> bool {
         self.has(WRITE | MAY_REPLICATE)
+    }
+
+    /// True if the command runs as several transactions when the memory is too short for one. It
+    /// never does in EXEC, in a script or in a strict table.
+    pub fn has_portions(&self) -> bool {
+        self.divide.is_some() || self.has(FLUSHES)
     }
 
     /// True if scripts may call the command.

@@ -69,6 +69,16 @@ pub(crate) type Waits = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 /// there.
 pub(crate) type Nothing = fn(&mut Reply);
 
+/// Number of members that a portion of a large removal has.
+pub(crate) const PORTION: usize = 2_048;
+
+/// Divides a removal, given the present state of its key.
+pub(crate) type Divide = fn(&mut Transaction<'_>, Args<'_>) -> Result<Divided, Failure>;
+
+/// The command that removes the first portion, and the one that does the rest afterwards. `None` if
+/// the removal is small.
+pub(crate) type Divided = Option<[Command; 2]>;
+
 /// The wait of a blocking command. Its reply after the timeout is a null array.
 pub struct Wait<'a> {
     /// Positions of the keys at which an element may arrive.

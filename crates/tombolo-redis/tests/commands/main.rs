@@ -8,6 +8,7 @@ mod files;
 mod keys;
 mod metering;
 mod order;
+mod removals;
 mod restoring;
 mod rights;
 mod scripts;

@@ -43,7 +43,7 @@ pub fn quote(word: &[u8]) -> String {
 }
 
 /// Shows a reply with a space for each line end.
-fn show(reply: &[u8]) -> String {
+pub fn show(reply: &[u8]) -> String {
     reply.iter().map(|byte| char::from(*byte)).collect::<String>().replace("\r\n", " ")
 }
 
@@ -66,6 +66,8 @@ pub struct Database {
     keyspace: Keyspace,
     /// Memory limit of a transaction, in bytes.
     pub room: usize,
+    /// The shortage of memory. A commit that is refused for it panics.
+    pub pressure: Pressure,
     /// The time of the next command.
     pub now: Millis,
     /// The meter of the next transactions.
@@ -86,6 +88,7 @@ impl Database {
             reader,
             keyspace: Keyspace::new(Rules::of(&declaration)),
             room: usize::MAX,
+            pressure: Pressure::None,
             now: NOW,
             meter: None,
             writes: 0,
@@ -100,7 +103,7 @@ impl Database {
             neighbours: &(),
             outbox: &mut NoPeers,
             now: self.now,
-            pressure: Pressure::None,
+            pressure: self.pressure,
             room: self.room,
             has_stalled: false,
         };

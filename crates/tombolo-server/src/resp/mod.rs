@@ -49,7 +49,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
 use tombolo::{CreateError, Node};
-use tombolo_redis::PROCEDURE;
+use tombolo_redis::{PROCEDURE, Portions};
 
 use self::acl::{AclFile, AclFileError};
 use self::clients::order::in_order;
@@ -125,6 +125,7 @@ async fn listen(
     node.set_procedure(PROCEDURE, move |transaction, call| {
         data::procedure(&weak, &TABLE, transaction, call)
     });
+    node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
     let port = listener.local_addr().map_or(0, |address| address.port());

@@ -6,10 +6,11 @@ use crate::model::{Command, Reply};
 use crate::violation::Checked;
 use crate::world::World;
 use tombolo_core::Declaration;
+use tombolo_data::Pressure;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 8] =
-    ["database", "streams", "sealed", "send", "exec", "eval", "propose", "read"];
+pub(super) const WORDS: [&str; 9] =
+    ["database", "streams", "sealed", "full", "send", "exec", "eval", "propose", "read"];
 
 pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if ["database", "streams"].contains(&words[0]) {
@@ -21,6 +22,10 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     let process = running(world, words[1].parse().expect("a node"));
     if words[0] == "sealed" {
         return world.wait_for_seals(process);
+    }
+    if words[0] == "full" {
+        world.procs[process].node.tables().pressure.set(Pressure::Over);
+        return Ok(());
     }
     let now = world.local(process).0;
     let word = |word: &&str| match word.strip_prefix('+') {

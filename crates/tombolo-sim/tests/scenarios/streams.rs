@@ -22,6 +22,12 @@ fn a_group_delivers_the_earlier_entries_of_the_other_island() {
 }
 
 #[test]
+fn a_new_leader_beyond_its_memory_limit_trims_a_stream() {
+    let trim = "full 1 \n send 1 XTRIM k0 MAXLEN 1 \n wait 100 \n read 1 XLEN k0 = 1";
+    on_two_nodes(&format!("send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n rest \n {SPLIT} \n {trim}"));
+}
+
+#[test]
 fn two_islands_generate_different_ids_in_one_millisecond() {
     on_two_nodes(&format!("{SPLIT} \n send 0 XADD k0 5-* v a \n send 1 XADD k0 5-* v b"));
 }

@@ -97,6 +97,17 @@ mod tests {
     }
 
     #[test]
+    fn only_memory_that_the_system_grants_is_lent() {
+        let (memory, []) = accounts(8_000 * MIB);
+        assert!(!memory.lend(1));
+        memory.set_granted(11_200 * MIB as u64);
+        assert!(memory.lend(1_000 * MIB));
+        assert!(!memory.lend(1_000 * MIB));
+        memory.repay(1_000 * MIB);
+        assert!(memory.lend(1_500 * MIB));
+    }
+
+    #[test]
     fn what_peers_hold_is_at_the_expense_of_clients() {
         let (memory, [client]) = accounts(800 * MIB);
         let peers = Account::of_peers(&memory);

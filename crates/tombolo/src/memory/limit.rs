@@ -12,6 +12,9 @@ use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 /// Bytes that clients may always hold, however low the limit is.
 const LEAST_FOR_CLIENTS: usize = 8 << 20;
 
+/// Bytes that removals may borrow however low the limit is, if the process may have them.
+const LEAST_FOR_LOANS: usize = 512 << 20;
+
 /// The state of an [`Account`](super::Account).
 pub(super) struct Entry {
     pub(super) bytes: AtomicUsize,
@@ -49,7 +52,11 @@ pub(crate) struct Memory {
     claimed: AtomicUsize,
     /// Sum of the promised bytes.
     promised: AtomicUsize,
-    /// The highest `claimed` since the last measurement.
+    /// Bytes that the system grants to the process; 0 if that is unknown.
+    granted: AtomicUsize,
+    /// Bytes that removals have borrowed beyond the limit.
+    lent: AtomicUsize,
+    /// The highest `claimed` or `lent` since the last measurement.
     peak: AtomicUsize,
     /// Number of accounts that are closed, and not dropped yet.
     closing: AtomicUsize,
@@ -77,7 +84,8 @@ impl Memory {
         let claimed = self.claimed.load(Relaxed);
         // A buffer is copied on its way, and may outlast its account for a moment. Counting too
         // little data is the lesser evil: the sum of all memory is limited all the same.
-        let buffers = self.peak.swap(claimed, Relaxed).max(claimed) + queued;
+        let buffers =
+            self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
         self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
         self.gaps.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
         self.enforce();
@@ -127,6 +135,31 @@ impl Memory {
     /// Returns the number of records that this node has evicted.
     pub(crate) fn evicted(&self) -> u64 {
         self.evicted.load(Relaxed)
+    }
+}
+
+/// Loans for transactions that remove data (`docs/decisions/removals-divide-or-borrow.md`).
+impl Memory {
+    pub(crate) fn set_granted(&self, bytes: u64) {
+        self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);
+    }
+
+    /// Lends `bytes` bytes that neither the data nor the clients can claim. Returns false if the
+    /// process has too few of them.
+    pub(crate) fn lend(&self, bytes: usize) -> bool {
+        let limit = self.limit.load(Relaxed).max(self.used()) as usize;
+        let usual = limit.saturating_add(self.reserved_for_clients());
+        // The code and the gaps in the heaps need some of the memory too.
+        let spare = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
+        // Other programs may share the machine.
+        let most = spare.min(limit.max(LEAST_FOR_LOANS));
+        let add = |lent: usize| lent.checked_add(bytes).filter(|lent| *lent <= most);
+        self.lent.fetch_update(Relaxed, Relaxed, add).is_ok()
+    }
+
+    /// Takes back bytes that were lent.
+    pub(crate) fn repay(&self, bytes: usize) {
+        self.peak.fetch_max(self.lent.fetch_sub(bytes, Relaxed), Relaxed);
     }
 }
 

@@ -39,6 +39,12 @@ impl<'n> Admin<'n> {
         self.node.engine().command(|node, _| node.alter(name, declaration))
     }
 
+    /// Tells the node how many bytes the system grants to its process. Long calls that remove data
+    /// may then borrow what the memory limit leaves of them. By default nothing is borrowed.
+    pub fn set_granted_memory(self, bytes: u64) {
+        self.node.engine().memory.set_granted(bytes);
+    }
+
     /// Makes this node lead its tables before every node that has not called this, whatever their
     /// names. Call it on the nodes that have procedures which others lack. It lasts until the node
     /// ends.

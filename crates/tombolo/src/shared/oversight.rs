@@ -2,6 +2,7 @@
 
 use super::queue::Job;
 use crate::memory::{Account, Memory};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -20,7 +21,25 @@ struct Oversight {
     before: usize,
     /// The most that the transaction has had or announced, in bytes.
     most: AtomicUsize,
+    removals: Mutex<Removals>,
     job: Option<Arc<Job>>,
+}
+
+/// The part of a transaction's memory that serves to remove data, in bytes.
+#[derive(Default)]
+struct Removals {
+    /// Memory of the removals that have ended.
+    ended: usize,
+    /// Memory of the transaction when the running removal began.
+    began_with: Option<usize>,
+    borrowed: usize,
+}
+
+impl Removals {
+    /// Returns their part of the transaction's `held` bytes.
+    fn part_of(&self, held: usize) -> usize {
+        (self.ended + held).saturating_sub(self.began_with.unwrap_or(held)).min(held)
+    }
 }
 
 /// Returns the meter for a long transaction that this thread is about to run.
@@ -30,13 +49,53 @@ pub(crate) fn overseen(memory: &Arc<Memory>, job: Option<&Arc<Job>>) -> Meter {
         account: Account::open(memory, || ()),
         before: allocated_by_thread(),
         most: 0.into(),
+        removals: Mutex::default(),
         job: job.cloned(),
     })))
 }
 
+impl Oversight {
+    fn held(&self) -> usize {
+        allocated_by_thread().wrapping_sub(self.before).cast_signed().max(0) as usize
+    }
+
+    /// Borrows the memory of removals, if the node can lend it. Returns what is left for the
+    /// account: the bytes that are held, and those of `ahead`.
+    fn borrow(&self, ahead: usize) -> (usize, usize) {
+        let held = self.held();
+        let mut removals = self.removals.lock();
+        let of_held = removals.part_of(held);
+        let of_ahead = removals.began_with.map_or(0, |_| ahead);
+        // The commit takes as much again.
+        let needed = of_held.saturating_add(of_ahead).saturating_mul(2);
+        let missing = needed.saturating_sub(removals.borrowed);
+        if missing > 0 && !self.memory.lend(missing) {
+            return (held, ahead);
+        }
+        removals.borrowed += missing;
+        (held - of_held, ahead - of_ahead)
+    }
+}
+
+impl Drop for Oversight {
+    fn drop(&mut self) {
+        self.memory.repay(self.removals.get_mut().borrowed);
+    }
+}
+
 impl Overseer for Oversight {
+    fn begin_removal(&self) {
+        self.removals.lock().began_with = Some(self.held());
+    }
+
+    fn end_removal(&self, kept: usize) {
+        let mut removals = self.removals.lock();
+        removals.ended = removals.part_of(self.held()).saturating_sub(kept);
+        removals.began_with = None;
+    }
+
     fn allows(&self, ahead: usize) -> bool {
-        let held = allocated_by_thread().wrapping_sub(self.before).cast_signed().max(0) as usize;
+        let (held, ahead) = self.borrow(ahead);
         let most = self.most.load(Relaxed).max(held.saturating_add(ahead));
         self.most.store(most, Relaxed);
         // The commit and the way to the client take as much again.

@@ -26,6 +26,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "false",
     },
     Mutant {
+        name: "stream: a trim needs memory",
+        seeds: 0,
+        file: "commit.rs",
+        right: "subject.stream_part() == Some(StreamPart::Run)",
+        wrong: "false",
+    },
+    Mutant {
         name: "stream: a mark passes holes while catching up",
         seeds: 500,
         file: "stream/deliver.rs",

@@ -19,9 +19,9 @@ const SORTING: &[Category] =
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
-    row("del", -2, WRITE, ALL, "key [key ...]", "Deletes keys.", Data(keys::del)),
+    row("del", -2, WRITE, ALL, "key [key ...]", "Deletes keys.", Data(keys::del)).removes(),
     row("unlink", -2, WRITE | FAST, ALL, "key [key ...]", "Deletes keys, as DEL does.",
-        Data(keys::del)),
+        Data(keys::del)).removes(),
     row("exists", -2, READ | FAST, ALL, "key [key ...]",
         "The number of the given keys that exist.", Data(keys::exists)).shows_no_content(),
     row("touch", -2, READ | FAST, ALL, "key [key ...]",

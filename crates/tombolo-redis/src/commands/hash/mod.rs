@@ -27,7 +27,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("hkeys", 2, READ, ONE, "key", "All fields.", Data(fields::hkeys)),
     row("hvals", 2, READ, ONE, "key", "All values.", Data(fields::hvals)),
     row("hdel", -3, WRITE | FAST, ONE, "key field [field ...]", "Deletes fields.",
-        Data(fields::hdel)),
+        Data(fields::hdel)).removes(),
     row("hexists", 3, READ | FAST, ONE, "key field", "Tests if a field exists.",
         Data(fields::hexists)).shows_no_content(),
     row("hlen", 2, READ | FAST, ONE, "key", "The number of fields.", Data(fields::hlen))
@@ -75,7 +75,8 @@ pub(super) const ROWS: &[Spec] = &[
         "The expiry times of fields in Unix milliseconds.",
         Data(|at, args, reply| expiry::tell(at, args, reply, Expiry::UnixMillis))),
     row("hgetdel", -5, WRITE | FAST | LEADER, ONE, "key FIELDS numfields field [field ...]",
-        "Deletes fields, and returns their values.", Data(with_expiry::hgetdel)).shows_content(),
+        "Deletes fields, and returns their values.", Data(with_expiry::hgetdel)).shows_content()
+        .removes(),
     row("hgetex", -5, WRITE | FAST, ONE,
         "key [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|PERSIST] FIELDS numfields field \
          [field ...]", "The values of fields. Can change their expiry.", Data(with_expiry::hgetex))

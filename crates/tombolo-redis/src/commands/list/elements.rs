@@ -3,9 +3,9 @@
 use tombolo_data::{CollectionType::List, End, Member, Members, Transaction};
 
 use crate::{
-    commands::arguments::{parse_count, parse_integer, ranks},
+    commands::arguments::{parse_count, parse_integer, ranks, with_ranks},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::Done,
+    spec::{Divided, Done, PORTION},
 };
 
 /// LPUSH and RPUSH.
@@ -146,6 +146,28 @@ pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     }
     reply.ok();
     Ok(())
+}
+
+/// Divides LTRIM. Each rank goes on counting from its own end, so that a trim at one end spares the
+/// elements that are pushed at the other one meanwhile.
+pub(super) fn divide_ltrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<Divided, Failure> {
+    let start = parse_integer(args.at(2))?;
+    let stop = parse_integer(args.at(3))?;
+    let len = at.members(args.at(1), List)?.len();
+    if len - ranks(start, stop, len).len() <= PORTION {
+        return Ok(None);
+    }
+    let trim = |start, stop| with_ranks("ltrim", args.at(1), start, stop);
+    let portion = PORTION as i64;
+    let head = if start < 0 { start + len as i64 } else { start }.min(portion);
+    if head <= 0 {
+        let moved = |rank| if rank < 0 { rank + portion } else { rank };
+        return Ok(Some([trim(0, -portion - 1), trim(moved(start), moved(stop))]));
+    }
+    let moved = |rank| if rank < 0 { rank } else { rank - head };
+    let keeps_nothing = (0..head).contains(&stop);
+    let rest = if keeps_nothing { trim(i64::MAX, -1) } else { trim(moved(start), moved(stop)) };
+    Ok(Some([trim(head, -1), rest]))
 }
 
 /// Options of LPOS.

@@ -27,11 +27,11 @@ pub(super) const ROWS: &[Spec] = &[
     row("lpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
         "Removes the first elements, and returns them.",
         Data(|at, args, reply| elements::pop(at, args, reply, End::Left)))
-        .shows_content(),
+        .shows_content().removes(),
     row("rpop", -2, WRITE | FAST | LEADER, ONE, "key [count]",
         "Removes the last elements, and returns them.",
         Data(|at, args, reply| elements::pop(at, args, reply, End::Right)))
-        .shows_content(),
+        .shows_content().removes(),
     row("llen", 2, READ | FAST, ONE, "key", "The number of elements.", Data(elements::llen))
         .shows_no_content(),
     row("lrange", 4, READ, ONE, "key start stop", "A range of elements.", Data(elements::lrange)),
@@ -41,9 +41,9 @@ pub(super) const ROWS: &[Spec] = &[
     row("linsert", 5, WRITE, ONE, "key BEFORE|AFTER pivot element",
         "Inserts an element beside another.", Data(elements::linsert)),
     row("lrem", 4, WRITE | LEADER, ONE, "key count element", "Removes equal elements.",
-        Data(elements::lrem)),
+        Data(elements::lrem)).removes(),
     row("ltrim", 4, WRITE, ONE, "key start stop", "Removes the elements outside of a range.",
-        Data(elements::ltrim)),
+        Data(elements::ltrim)).removes_in_portions(elements::divide_ltrim),
     row("lpos", -3, READ, ONE, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
         "The indexes of equal elements.", Data(elements::lpos)),
     row("lmove", 5, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT",
@@ -54,17 +54,17 @@ pub(super) const ROWS: &[Spec] = &[
     row("lmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
         "Removes elements of the first list that has any.", Data(moves::lmpop))
         .counted_at(1)
-        .shows_content(),
+        .shows_content().removes(),
     row("blpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the first element of a list. Waits for one.",
         pop(|at, args, reply| moves::pop_one(at, args, reply, End::Left),
             waits::all_keys, Reply::null_array))
-        .shows_content(),
+        .shows_content().removes(),
     row("brpop", -3, WRITE | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the last element of a list. Waits for one.",
         pop(|at, args, reply| moves::pop_one(at, args, reply, End::Right),
             waits::all_keys, Reply::null_array))
-        .shows_content(),
+        .shows_content().removes(),
     row("blmove", 6, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT timeout",
         "Moves an element to another list. Waits for one.",
         pop(moves::blmove, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),
@@ -76,5 +76,5 @@ pub(super) const ROWS: &[Spec] = &[
         "Removes elements of the first list that has any. Waits for them.",
         pop(moves::blmpop, waits::counted_keys, Reply::null_array))
         .counted_at(2)
-        .shows_content(),
+        .shows_content().removes(),
 ];

@@ -28,7 +28,7 @@ pub(super) const ROWS: &[Spec] = &[
     row("zincrby", 4, WRITE | FAST | LEADER, ONE, "key increment member",
         "Adds to the score of a member.", Data(scores::zincrby)).shows_content(),
     row("zrem", -3, WRITE | FAST, ONE, "key member [member ...]", "Deletes members.",
-        Data(scores::zrem)).routed_by(scores::zrem_route),
+        Data(scores::zrem)).routed_by(scores::zrem_route).removes(),
     row("zcard", 2, READ | FAST, ONE, "key", "The number of members.", Data(scores::zcard))
         .shows_no_content(),
     row("zscore", 3, READ | FAST, ONE, "key member", "The score of a member.",
@@ -70,40 +70,43 @@ pub(super) const ROWS: &[Spec] = &[
         Data(ranges::zrangestore)).needs(Access::WRITE, Access::READ),
     row("zremrangebyrank", 4, WRITE, ONE, "key start stop",
         "Deletes the members within a range of ranks.",
-        Data(|at, args, reply| ranges::remove(at, args, reply, By::Rank))),
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Rank)))
+        .removes_in_portions(|at, args| ranges::divide_removal(at, args, By::Rank)),
     row("zremrangebyscore", 4, WRITE, ONE, "key min max",
         "Deletes the members within a range of scores.",
-        Data(|at, args, reply| ranges::remove(at, args, reply, By::Score))),
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Score)))
+        .removes_in_portions(|at, args| ranges::divide_removal(at, args, By::Score)),
     row("zremrangebylex", 4, WRITE, ONE, "key min max",
         "Deletes the members within a range of names.",
-        Data(|at, args, reply| ranges::remove(at, args, reply, By::Name))),
+        Data(|at, args, reply| ranges::remove(at, args, reply, By::Name)))
+        .removes_in_portions(|at, args| ranges::divide_removal(at, args, By::Name)),
     row("zpopmin", -2, WRITE | FAST | LEADER, ONE, "key [count]",
         "Removes the members with the lowest scores, and returns them.",
         Data(|at, args, reply| scores::pop_some(at, args, reply, End::Left)))
-        .shows_content(),
+        .shows_content().removes(),
     row("zpopmax", -2, WRITE | FAST | LEADER, ONE, "key [count]",
         "Removes the members with the highest scores, and returns them.",
         Data(|at, args, reply| scores::pop_some(at, args, reply, End::Right)))
-        .shows_content(),
+        .shows_content().removes(),
     row("zmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] MIN|MAX [COUNT count]",
         "Removes members of the first sorted set that has any.", Data(scores::zmpop))
         .counted_at(1)
-        .shows_content(),
+        .shows_content().removes(),
     row("bzpopmin", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the member with the lowest score. Waits for one.",
         pop(|at, args, reply| scores::pop_first(at, args, reply, End::Left),
             waits::all_keys, Reply::null_array))
-        .shows_content(),
+        .shows_content().removes(),
     row("bzpopmax", -3, WRITE | FAST | LEADER, BUT_LAST, "key [key ...] timeout",
         "Removes the member with the highest score. Waits for one.",
         pop(|at, args, reply| scores::pop_first(at, args, reply, End::Right),
             waits::all_keys, Reply::null_array))
-        .shows_content(),
+        .shows_content().removes(),
     row("bzmpop", -5, WRITE | LEADER, NONE, "timeout numkeys key [key ...] MIN|MAX [COUNT count]",
         "Removes members of the first sorted set that has any. Waits for them.",
         pop(scores::bzmpop, waits::counted_keys, Reply::null_array))
         .counted_at(2)
-        .shows_content(),
+        .shows_content().removes(),
     row("zrandmember", -2, READ, ONE, "key [count [WITHSCORES]]", "Random members.",
         Data(scores::zrandmember)),
     row("zunion", -3, READ, NONE,

@@ -7,11 +7,11 @@ use tombolo_data::{CollectionType::SortedSet, End, Member, Members, Transaction}
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::{
     commands::{
-        arguments::{parse_integer, ranks},
+        arguments::{parse_integer, ranks, with_ranks},
         small::LISTPACK,
     },
     protocol::{Args, Failure, Reply, parse_float},
-    spec::Done,
+    spec::{Divided, Done, PORTION},
 };
 
 /// Meaning of the two ends of a range.
@@ -280,4 +280,29 @@ pub(super) fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         set.remove(member.name())?;
     }
     Ok(())
+}
+
+/// Divides the removal of a range. The lowest members go first.
+pub(super) fn divide_removal(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    by: By,
+) -> Result<Divided, Failure> {
+    let (_, ranks) = Request::new(by, false).find(at, args, 1)?;
+    if ranks.len() <= PORTION {
+        return Ok(None);
+    }
+    let remove = |start, stop| with_ranks("zremrangebyrank", args.at(1), start, stop);
+    let portion = PORTION as i64;
+    let first = remove(ranks.start as i64, ranks.start as i64 + portion - 1);
+    if by != By::Rank {
+        return Ok(Some([first, args.from(0).collect()]));
+    }
+    let start = parse_integer(args.at(2))?;
+    let stop = parse_integer(args.at(3))?;
+    let rest = remove(
+        if start < 0 { start + portion } else { start },
+        if stop < 0 { stop } else { stop - portion },
+    );
+    Ok(Some([first, rest]))
 }

@@ -5,8 +5,8 @@ use tombolo_data::{Keep, NewId, StreamId, StreamMut, Transaction, TransactionErr
 use super::ids::{existing, is, most, parse_id, parse_range, write_all, write_entry, write_id};
 use crate::{
     commands::arguments::parse_integer,
-    protocol::{Args, Failure, Reply},
-    spec::Done,
+    protocol::{Args, Command, Failure, Reply},
+    spec::{Divided, Done, PORTION},
 };
 
 /// Default of LIMIT, as in Redis.
@@ -79,9 +79,13 @@ impl Options {
         }
     }
 
+    fn rough_limit(&self) -> Option<usize> {
+        self.is_rough.then(|| most(self.limit.unwrap_or(TRIM_LIMIT)))
+    }
+
     fn trim(&self, stream: &mut StreamMut<'_, '_>) -> Result<usize, Failure> {
         let Some(keep) = self.keep else { return Ok(0) };
-        Ok(stream.trim(keep, self.is_rough.then(|| most(self.limit.unwrap_or(TRIM_LIMIT))))?)
+        Ok(stream.trim(keep, self.rough_limit())?)
     }
 }
 
@@ -132,6 +136,30 @@ pub(super) fn xtrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     options.check(true)?;
     reply.count(options.trim(&mut at.stream_mut(args.at(1))?)?);
     Ok(())
+}
+
+/// Divides XTRIM. It leaves at least another portion, within which a rough trim finds its end.
+pub(super) fn divide_xtrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<Divided, Failure> {
+    let options = Options::parse(args)?;
+    let stream = at.stream_mut(args.at(1))?.stream()?;
+    let is_large = options.keep.is_some_and(|keep| match keep {
+        Keep::Last(count) => stream.len().saturating_sub(count) > 2 * PORTION,
+        Keep::From(id) => stream.range(StreamId::MIN..=id).nth(2 * PORTION).is_some(),
+    });
+    let limit = options.rough_limit().map(|limit| limit.min(stream.len()));
+    if !is_large || limit.is_some_and(|limit| limit <= 2 * PORTION) {
+        return Ok(None);
+    }
+    let left = (stream.len() - PORTION).to_string();
+    let first = [b"xtrim", args.at(1), b"maxlen", left.as_bytes()].into_iter().collect();
+    // The last LIMIT counts, so only that one needs to be replaced.
+    let words = args.len() - if is(args.at(args.len() - 2), "limit") { 2 } else { 0 };
+    let mut rest: Command = args.from(0).take(words).collect();
+    if let Some(limit) = limit {
+        rest.push(b"limit");
+        rest.push((limit - PORTION).to_string().as_bytes());
+    }
+    Ok(Some([first, rest]))
 }
 
 pub(super) fn xdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

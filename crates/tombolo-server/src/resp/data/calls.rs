@@ -76,10 +76,19 @@ pub(crate) async fn ask_leader(
     long: bool,
     unless_changed: &[&KeyWatch],
 ) -> Result<Arc<[u8]>, WriteError> {
-    let Settings { ack, ack_timeout, .. } = session.shared.settings;
-    session.hold(COPIES * call.len()).or(Err(Refused::TooLarge))?;
     let argument = call.bytes();
     let call = raw::Call { key: b"", procedure: PROCEDURE, argument, long, unless_changed };
+    call_leader(session, table, call).await
+}
+
+/// Does the same as [`ask_leader`], for any procedure.
+pub(super) async fn call_leader(
+    session: &mut Session,
+    table: &RawTable,
+    call: raw::Call<'_>,
+) -> Result<Arc<[u8]>, WriteError> {
+    let Settings { ack, ack_timeout, .. } = session.shared.settings;
+    session.hold(COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
     let answer = table.call(call, ack, ack_timeout).await;
     let receipt = match &answer {
         Ok((acked, _)) => acked.receipt,

@@ -1,10 +1,11 @@
 //! A command that has proved to take long. It runs on a thread of its own.
 
+use tombolo::{Refused, WriteError, raw};
 use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{FLUSHES, READ, ScriptKind, WRITE};
-use tombolo_redis::{Answer, Call, Ended, Executed, Header, check_flush_mode, spec};
+use tombolo_redis::spec::{Done, FLUSHES, READ, ScriptKind, WRITE};
+use tombolo_redis::{Answer, Call, Ended, Executed, Header, Portions, check_flush_mode, spec};
 
-use super::calls::{ask_leader, pass_on, read_answer, read_long, script_header};
+use super::calls::{ask_leader, call_leader, pass_on, read_answer, read_long, script_header};
 use super::declared::Declared;
 use super::flush::flush;
 use crate::databases::Selected;
@@ -66,6 +67,10 @@ async fn attempt(
     let table = session.table.clone();
     let answer = if writes(spec, args, stored.as_ref()) {
         let answer = ask_leader(session, &table, &call, true, &[]).await;
+        let is_too_large = matches!(answer, Err(WriteError::Refused(Refused::TooLarge)));
+        if is_too_large && spec.has_portions() && !table.is_strict() {
+            return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
+        }
         answer.map_err(|error| session.shared.failure_of(error))?
     } else {
         read_long(session, &table, call).await?
@@ -75,4 +80,29 @@ async fn attempt(
     let Some(Ended::Replied(replied)) = replies.next() else { return Ok(Executed::Nothing) };
     pass_on(session, spec, replied, reply);
     Ok(Executed::Replied)
+}
+
+/// Executes a removal as several transactions. A node that lacks the memory for one needs it most.
+async fn remove_in_portions(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let table = session.table.clone();
+    let mut portions = Portions::new(args);
+    let mut has_begun = false;
+    while let Some(argument) = portions.next_call() {
+        let procedure = Portions::PROCEDURE;
+        let call = raw::Call { procedure, argument, long: true, ..raw::Call::default() };
+        let done = match call_leader(session, &table, call).await {
+            Ok(answer) => portions.answered(&answer, reply),
+            Err(error) => Err(session.shared.failure_of(error)),
+        };
+        // The usual errors invite the client to repeat the command, which could remove too much.
+        done.map_err(|failure| match has_begun {
+            true => Failure::Other(format!(
+                "UNCERTAIN a part of the range was removed, so look at the key before you try \
+                 again. The next part got: {failure}"
+            )),
+            false => failure,
+        })?;
+        has_begun = true;
+    }
+    Ok(())
 }

@@ -1,0 +1,72 @@
+//! Commands that remove data, on a node that is full.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tombolo_data::Pressure;
+use tombolo_redis::{Portions, protocol::Reply, spec::REMOVES};
+
+use crate::support::{Database, TABLE, command, paragraphs, plain, show, spec_of};
+
+#[test]
+fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
+    let mut only_shrinks = BTreeMap::new();
+    for lines in paragraphs() {
+        let mut database = Database::new();
+        let mut before = 0;
+        for line in lines.into_iter().map(plain) {
+            let spec = spec_of(line);
+            database.pressure = if spec.has(REMOVES) { Pressure::Over } else { Pressure::None };
+            let writes = database.writes;
+            database.run(line);
+            let after = database.content().values().map(|[dump, _]| dump.chars().count()).sum();
+            if database.writes > writes {
+                *only_shrinks.entry(spec.name).or_insert(true) &= after < before;
+            }
+            before = after;
+        }
+    }
+    let is_marked = |name: &str| TABLE.named(name.as_bytes()).unwrap().has(REMOVES);
+    only_shrinks.retain(|name, shrinks| *shrinks && !is_marked(name));
+    // These add data with other arguments than those of the corpus.
+    assert_eq!(only_shrinks.into_keys().collect::<Vec<_>>(), ["smove"]);
+}
+
+#[test]
+fn a_removal_in_portions_has_the_result_of_the_whole_one() {
+    let by_rank = ["0 9", "-9 -1", "4200 -1", "7 -4300", "-2300 2300", "1 0", "-9999 -4400"];
+    let cases = [
+        ("'rpush', 'k', i", by_rank.map(|ranks| format!("ltrim k {ranks}")).join(";")),
+        (
+            "'zadd', 'k', 0, i",
+            "zremrangebyrank k 5 4300;zremrangebyrank k -4300 -5;zremrangebyscore k 0 0;\
+             zremrangebylex k (10 [9"
+                .to_owned(),
+        ),
+        (
+            "'xadd', 'k', i, 'f', 'v'",
+            "xtrim k maxlen 7;xtrim k minid ~ 4321;xtrim k maxlen ~ 0 limit 4250".to_owned(),
+        ),
+    ];
+    let mut untried: BTreeSet<_> =
+        TABLE.all().iter().filter(|spec| spec.has_portions()).map(|spec| spec.name).collect();
+    for (add, lines) in &cases {
+        for line in lines.split(';') {
+            untried.remove(spec_of(line).name);
+            let [mut whole, mut divided] = [Database::new(), Database::new()];
+            for database in [&mut whole, &mut divided] {
+                database.run(&format!("eval \"for i = 1, 4500 do redis.call({add}) end\" 0"));
+                database.pressure = Pressure::Over;
+            }
+            let mut portions = Portions::new(command(line).args());
+            let mut reply = Reply::default();
+            while let Some(call) = portions.next_call() {
+                let answer = divided.transact(|at| Portions::serve(at, &TABLE, call));
+                portions.answered(&answer, &mut reply).unwrap();
+            }
+            assert_eq!(show(reply.bytes()), whole.run(line), "{line}");
+            assert!((1..5).contains(&(divided.writes - whole.writes)), "{line}");
+            assert!(divided.content() == whole.content(), "{line}");
+        }
+    }
+    assert_eq!(untried, ["flushdb"].into(), "the server divides a flush");
+}
