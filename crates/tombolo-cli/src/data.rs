@@ -3,11 +3,11 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use tombolo_server::http::view::{ChangeView, RecordView, RecordsView};
+use tombolo_server::http::view::{ChangeView, ErrorView, RecordView, RecordsView};
 
 use crate::args::{DelArgs, GetArgs, ScanArgs, SetArgs, WatchArgs};
 use crate::client::{Api, escaped};
@@ -71,12 +71,15 @@ pub fn scan(api: &Api, args: &ScanArgs) -> Exit {
 pub fn watch(api: &Api, args: &WatchArgs) -> Exit {
     let table = escaped(&args.table);
     let pattern = escaped(&args.pattern);
-    let mut events = Events { line: Vec::new(), cursor: None };
+    let mut events = Events { line: Vec::new(), cursor: None, error: None };
     loop {
         let cursor = events.cursor.as_ref().map(|cursor| format!("&cursor={}", escaped(cursor)));
         let path = format!("watch?table={table}&match={pattern}{}", cursor.unwrap_or_default());
         // The node ends a stream after a few minutes. The next request resumes at the cursor.
         api.download(&path, &mut events)?;
+        if let Some(error) = events.error {
+            bail!(error);
+        }
     }
 }
 
@@ -84,6 +87,8 @@ pub fn watch(api: &Api, args: &WatchArgs) -> Exit {
 struct Events {
     line: Vec<u8>,
     cursor: Option<String>,
+    /// The reason why the node has ended the stream early.
+    error: Option<String>,
 }
 
 impl Write for Events {
@@ -110,9 +115,11 @@ impl Events {
         if let Some(cursor) = line.strip_prefix("id: ") {
             self.cursor = Some(cursor.to_owned());
         }
-        let event = line.strip_prefix("data: ").map(serde_json::from_str::<ChangeView>);
-        if let Some(Ok(ChangeView { change, record: Some(record) })) = event {
+        let Some(data) = line.strip_prefix("data: ") else { return };
+        if let Ok(ChangeView { change, record: Some(record) }) = serde_json::from_str(data) {
             print_fields(&[&change, &record.key, &record.value]);
+        } else if let Ok(ErrorView { error }) = serde_json::from_str(data) {
+            self.error = Some(error);
         }
     }
 }

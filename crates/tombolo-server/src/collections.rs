@@ -1,6 +1,8 @@
 //! Readable form of collections: the name of the type, and the members as JSON.
 
-use serde_json::{Map, Value, json};
+use std::cell::Cell;
+
+use serde_json::{Value, json};
 use tombolo::raw::RawTable;
 use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
 
@@ -33,45 +35,56 @@ pub(crate) fn value_of(of: CollectionType, member: Member<'_>) -> Value {
     }
 }
 
-/// Returns about `most` bytes of members as JSON, and the number of omitted members. Hashes and
-/// sorted sets become objects; sets, lists and streams become arrays.
-pub(crate) fn to_json(members: &Members, most: usize) -> (String, usize) {
-    if members.of() == CollectionType::Stream {
-        return entries_to_json(&members.clone().into(), most);
-    }
-    let mut bytes = 0;
-    let fits = |member: &Member<'_>| {
-        let before = bytes;
-        // The size is compared before the member is added, so a single large member is still shown.
-        bytes += member.name().len() + member.value().len();
-        before < most
-    };
-    let shown: Vec<Member<'_>> = members.iter().take_while(fits).collect();
-    let left = members.len() - shown.len();
+/// Returns about `most` bytes of members as JSON, and true if that is all. The last text may be
+/// cut. Hashes and sorted sets become objects; sets, lists and streams become arrays.
+pub(crate) fn to_json(members: &Members, most: usize) -> (String, bool) {
+    let room = Room { left: most.into(), is_whole: true.into() };
     let of = members.of();
-    let shown = shown.into_iter();
+    let shown = members.iter().take_while(|_| room.admits());
     let json: Value = match of {
-        CollectionType::Set => shown.map(|member| text(member.name())).collect(),
-        CollectionType::List => shown.map(|member| value_of(of, member)).collect(),
-        _ => {
-            let name = |member: &Member<'_>| String::from_utf8_lossy(member.name()).into_owned();
-            Value::Object(shown.map(|it| (name(&it), value_of(of, it))).collect::<Map<_, _>>())
+        CollectionType::Set => shown.map(|member| room.text(member.name())).collect(),
+        CollectionType::List => shown.map(|member| room.text(member.value())).collect(),
+        CollectionType::SortedSet => shown.map(|it| (room.text(it.name()), it.score())).collect(),
+        CollectionType::Hash | CollectionType::Counter => {
+            shown.map(|it| (room.text(it.name()), room.text(it.value()))).collect()
+        }
+        CollectionType::Stream => {
+            let stream = Stream::from(members.clone());
+            let entries = stream.range(StreamId::MIN..=StreamId::MAX).take_while(|_| room.admits());
+            let show = |entry: StreamEntry<'_>| {
+                let fields = entry.fields().take_while(|_| room.admits());
+                json!([entry.id.to_string(), fields.map(|it| room.text(it)).collect::<Value>()])
+            };
+            entries.map(show).collect()
         }
     };
-    (json.to_string(), left)
+    (json.to_string(), room.is_whole.get())
 }
 
-fn entries_to_json(stream: &Stream, most: usize) -> (String, usize) {
-    let mut bytes = 0;
-    let fits = |entry: &StreamEntry<'_>| {
-        let before = bytes;
-        bytes += size_of::<StreamId>() + entry.fields().map(<[u8]>::len).sum::<usize>();
-        before < most
-    };
-    let shown = stream.range(StreamId::MIN..=StreamId::MAX).take_while(fits);
-    let shown: Vec<Value> = shown.map(|it| json!([it.id.to_string(), fields_of(it)])).collect();
-    let left = stream.len() - shown.len();
-    (Value::Array(shown).to_string(), left)
+/// The bytes that are left for showing a collection.
+struct Room {
+    left: Cell<usize>,
+    is_whole: Cell<bool>,
+}
+
+impl Room {
+    /// Bytes that a member or a field takes beside its text, which may be empty.
+    const ITEM: usize = 8;
+
+    /// Returns true if another member or field is shown.
+    fn admits(&self) -> bool {
+        let left = self.left.replace(self.left.get().saturating_sub(Room::ITEM));
+        self.is_whole.set(self.is_whole.get() && left > 0);
+        left > 0
+    }
+
+    /// Returns a text. Only one that exceeds the room by much is cut.
+    fn text(&self, whole: &[u8]) -> String {
+        let left = self.left.replace(self.left.get().saturating_sub(whole.len()));
+        let shown = &whole[..whole.len().min(left + 1_000)];
+        self.is_whole.set(self.is_whole.get() && shown.len() == whole.len());
+        String::from_utf8_lossy(shown).into_owned()
+    }
 }
 
 /// Returns the names and values of an entry, alternating: a name may occur twice.

@@ -28,6 +28,7 @@ mod operate;
 pub mod http;
 mod password;
 pub mod resp;
+mod rights;
 mod socket;
 mod time;
 

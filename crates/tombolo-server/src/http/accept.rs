@@ -4,10 +4,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::HttpBody as _;
-use axum::extract::{Request, State};
-use axum::middleware::Next;
-use axum::response::Response;
 use axum::{Extension, Router, middleware};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -18,10 +14,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
-use tombolo::raw::Account;
 use tracing::debug;
 
 use super::access::Peer;
+use super::budget::{self, BUFFER, Budget};
 use super::idle::{self, Connection, Idle};
 use crate::accept::Failures;
 use crate::socket::Socket;
@@ -29,9 +25,6 @@ use tombolo_tls::Tls;
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const SPARE: usize = 16;
-
-/// Maximum size of a request's head, in bytes.
-const HEAD: usize = 64 * 1024;
 
 /// Answer to a client on another machine that does not use TLS.
 const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 29\r\n\
@@ -84,10 +77,10 @@ pub(super) async fn serve(
         let end = CancellationToken::new();
         let connection = Connection::new(&idle, &end);
         let ends = end.clone();
-        let account = Arc::new(node.account(move || ends.cancel()));
+        let budget = Budget::new(node.account(move || ends.cancel()));
         let router = router
             .clone()
-            .layer(middleware::from_fn_with_state(account, count_memory))
+            .layer(middleware::from_fn_with_state(budget, budget::count))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(Peer(peer)))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::keep));
@@ -112,19 +105,6 @@ pub(super) async fn serve(
             drop(permit);
         });
     }
-}
-
-/// Counts the latest answer of a connection for the budget of clients. It may never be read.
-async fn count_memory(
-    State(account): State<Arc<Account>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    request.extensions_mut().insert(Arc::clone(&account));
-    let response = next.run(request).await;
-    // An account that is closed has ended its connection.
-    let _ = account.hold(HEAD + 2 * response.body().size_hint().lower() as usize);
-    response
 }
 
 /// Accepts a connection and finds a slot for it. Further connections wait in the kernel's backlog
@@ -166,7 +146,7 @@ pub(super) async fn converse(
         // hyper has no clock of its own, and `header_read_timeout` needs one.
         .timer(TokioTimer::new())
         .header_read_timeout(terms.head_within)
-        .max_buf_size(HEAD)
+        .max_buf_size(BUFFER)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     tokio::select! {

@@ -17,13 +17,10 @@ use tombolo_redis::acl::User;
 
 use super::idle::Connection;
 use super::response::ApiError;
-use super::rights::Caller;
+use super::rights::{Caller, Needs};
 use super::settings::Access;
 use super::state::ApiState;
 use crate::resp::acl::DEFAULT_USER;
-
-/// Public paths for health probes and metrics scrapers. None of them exposes a record.
-const PUBLIC: [&str; 3] = ["/health", "/ready", "/metrics"];
 
 /// Pause after a wrong password, which limits the speed of guessing.
 // A fuzzer would spend all its time in this pause.
@@ -78,12 +75,12 @@ impl ApiState {
 
 /// Refuses requests that the rules do not allow.
 pub(super) async fn check(
-    State(state): State<Arc<ApiState>>,
+    State((state, needs)): State<(Arc<ApiState>, Needs)>,
     Extension(Peer(peer)): Extension<Peer>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let is_public = PUBLIC.contains(&request.uri().path());
+    let is_public = matches!(needs, Needs::Nothing);
     // Asked before the users are read, which may become known in between.
     let is_joining = !is_public && !state.users.are_known();
     let identified = (!is_public).then(|| state.identify(&request, peer.ip()));
@@ -95,13 +92,20 @@ pub(super) async fn check(
     let Some(identified) = identified else { return next.run(request).await };
     match identified {
         Ok((name, user)) => {
-            let path = request.uri().path();
-            let caller = Caller::new(state, name, user, peer, path);
-            if let Err(refusal) = caller.check_path(path, is_joining) {
+            let budget = request.extensions_mut().remove().expect("every connection has a budget");
+            let caller = Caller { name, user, state, peer, needs, budget, request: None };
+            if let Err(refusal) = caller.check_route(is_joining) {
                 return refusal.into_response();
             }
-            request.extensions_mut().insert(caller);
-            next.run(request).await
+            request.extensions_mut().insert(caller.clone());
+            tokio::select! {
+                biased;
+                response = next.run(request) => response,
+                // Dropping the handler withdraws a write that waits at the leader.
+                refusal = caller.revoked(), if matches!(needs, Needs::Command(_)) => {
+                    refusal.into_response()
+                }
+            }
         }
         Err(Denied::WrongPassword { user }) => {
             state.settings.access.log(peer, &user, "auth", b"AUTH");

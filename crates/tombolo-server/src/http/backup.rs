@@ -1,26 +1,29 @@
 //! Backup and restore as streams: neither side holds the whole file in memory.
 
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use axum::body::HttpBody;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use tokio::runtime::Handle;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
 
 use super::idle::Connection;
 use super::params::query_of;
 use super::response::{self, Answer, ApiError, bad};
-use super::state::ApiState;
-use super::stream::fallible_stream;
+use super::rights::Caller;
+use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
 use crate::databases::{NUMBERS, SETTINGS, USERS};
 use crate::operate;
 
 /// Streams a backup of all tables, or of one.
-pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request) -> Answer {
+pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+    let state = &caller.state;
     let query: TableQuery = query_of(request.uri())?;
     let advance = progress_of(&request);
     if let Some(name) = &query.table {
@@ -30,7 +33,7 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request)
     let place = state.backups.take()?;
     let backup = state.node.backup(query.table.as_deref()).await;
     let backup = backup.map_err(backup_error)?;
-    let (sender, body) = fallible_stream();
+    let (sender, body) = stream(&caller.budget);
     // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
     // always-ready task would delay all clients. The thread ends with the connection, because the
     // next send fails then.
@@ -40,7 +43,11 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request)
         for piece in backup {
             advance();
             let piece = piece.inspect_err(|error| tracing::warn!("{error}"));
-            if sender.blocking_send(piece).is_err() {
+            let piece = match caller.follow_user() {
+                Ok(()) => piece.map_err(io::Error::other),
+                Err(_) => Err(io::ErrorKind::PermissionDenied.into()),
+            };
+            if !Handle::current().block_on(sender.send(piece)) {
                 return;
             }
         }
@@ -50,7 +57,8 @@ pub(super) async fn backup(State(state): State<Arc<ApiState>>, request: Request)
 }
 
 /// Makes the keys of a backup equal to it. A dry run only reports what that would change.
-pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request) -> Answer {
+pub(super) async fn restore(Extension(caller): Extension<Caller>, request: Request) -> Answer {
+    let state = &caller.state;
     let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
     let _place = state.restores.take()?;
     // The settings go with the declarations of the tables, which a restore does not change.
@@ -64,6 +72,7 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
     }
     let mut restore = state.node.restore(RestoreOptions { only: table, spared, dry_run, exact });
     let advance = progress_of(&request);
+    let mut share = caller.budget.share(0);
     let mut body = request.into_body();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| bad(format!("the backup did not arrive: {error}")))?;
@@ -71,6 +80,7 @@ pub(super) async fn restore(State(state): State<Arc<ApiState>>, request: Request
         // Frames without data are trailers, which a backup does not have.
         if let Ok(bytes) = frame.into_data() {
             restore.feed(&bytes).await.map_err(restore_error)?;
+            share.hold(restore.held());
         }
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.

@@ -11,6 +11,7 @@ use super::response::{self, Answer, ApiError, bad};
 use super::view::MembersQuery;
 use crate::collections::{length, members};
 use crate::operate;
+use crate::rights::name_of;
 
 /// Number of members on a page.
 const PAGE: usize = 50;
@@ -44,14 +45,14 @@ fn cell(whole: impl AsRef<[u8]>) -> Cell {
 
 pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
-    let (_, key) = caller.locate(&query.table, key)?;
+    let (_, key) = caller.locate(&query.table, key, name_of)?;
     let table = operate::filled_table(caller.node(), &query.table)?;
     operate::pass_barrier(&table).await?;
     let Some(members) = members(&table, &key) else {
         let error = format!("table {:?} has no collection under this key now", query.table);
         return Err(ApiError::new(StatusCode::NOT_FOUND, error));
     };
-    caller.check_members(table.name(), &key, members.of())?;
+    caller.check_members(&table, &key, members.of())?;
     let cursor = query.cursor.as_deref();
     let page = match members.of() {
         CollectionType::Stream => of_stream(&members.into(), cursor),

@@ -12,20 +12,31 @@ use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
 use super::writes::written;
 use crate::declare::PATIENCE;
 use crate::operate::{self, LISTED, MOST_LISTED};
+use crate::rights::owner_of;
 
 pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LISTED);
     if !(1..=MOST_LISTED).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST_LISTED}")));
     }
-    Ok(response::ok(&operate::conflicts(&tables(&caller, query.table.as_deref())?, limit)))
+    let view = operate::conflicts(&tables(&caller, query.table.as_deref())?, limit);
+    let mut share = caller.budget.share(0);
+    for conflict in &view.conflicts {
+        let values = conflict.kept.iter().chain(&conflict.lost).flat_map(|it| it.value.as_deref());
+        share.reserve(values.chain([&conflict.key[..]]))?;
+    }
+    for open in &view.undecided {
+        let values = open.siblings.iter().flat_map(|it| it.value.as_deref());
+        share.reserve(values.chain([&open.key[..]]))?;
+    }
+    Ok(share.work(|| response::ok(&view)))
 }
 
 pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let what = "give the new content as one of take, value, value_base64 and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
-    let (table, key) = caller.locate(&query.table, key)?;
+    let (table, key) = caller.locate(&query.table, key, owner_of)?;
     let value = value.map(|value| value.value(&table, &key)).transpose()?;
     // Exactly one of `take`, `value`, `value_base64` and `delete` must be given.
     let choice = match (&query.take, &value, query.delete.unwrap_or(false)) {
@@ -46,7 +57,5 @@ pub(super) async fn undo(Call(caller, query): Call<UndoQuery>) -> Answer {
 
 /// Returns the named table, or all whose conflicts the user may see.
 fn tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, ApiError> {
-    // Conflicts show keys of all tables, so the user needs the right to read all keys.
-    caller.check(None, None)?;
     Ok(operate::tables_in_conflict(caller.node(), name, caller.user.is_unrestricted())?)
 }

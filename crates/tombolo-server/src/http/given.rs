@@ -1,7 +1,5 @@
 //! Keys and values in requests, which are given as text or as exact bytes.
 
-use std::borrow::Cow;
-
 use tombolo::raw::RawTable;
 
 use super::params::decoded;
@@ -62,14 +60,4 @@ pub(super) fn required(
 ) -> Result<Given, ApiError> {
     let what = format!("give the {name} as one of {name} and {name}_base64");
     one_of(text, exact, &what)?.ok_or_else(|| bad(what))
-}
-
-/// Returns a key as patterns and rights see it. In a typed table that is its JSON, or a string
-/// without its quotes.
-pub(super) fn name_of<'k>(table: &RawTable, key: &'k [u8]) -> Cow<'k, [u8]> {
-    if !table.is_typed() {
-        return key.into();
-    }
-    let json = table.show_key(key);
-    serde_json::from_str::<String>(&json).unwrap_or(json).into_bytes().into()
 }

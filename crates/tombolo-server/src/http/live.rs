@@ -2,19 +2,16 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::Extension;
-use tokio::sync::mpsc;
 use tombolo::Node;
 use tombolo::status::TableStatus;
 
 use super::history::{Sampler, changes};
 use super::response::{self, Answer};
 use super::rights::Caller;
-use super::state::ApiState;
-use super::stream::stream;
+use super::stream::{Sender, stream};
 use super::view::{LiveTable, LiveView, UserView};
 use crate::databases::has_keys;
 
@@ -33,7 +30,7 @@ const LASTS: Duration = Duration::from_secs(240);
 /// Streams the status to a client until the client disconnects.
 pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
     let place = caller.state.viewers.take()?;
-    let (sender, body) = stream();
+    let (sender, body) = stream(&caller.budget);
     // The task owns the permit, so the slot is freed when the client disconnects.
     tokio::spawn(async move {
         let _place = place;
@@ -42,14 +39,14 @@ pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
     Ok(response::events(body))
 }
 
-async fn follow(caller: &Caller, client: &mpsc::Sender<Vec<u8>>) {
+async fn follow(caller: &Caller, client: &Sender) {
     let user = UserView { name: caller.name.clone(), rights: caller.classes() };
     let mut told = Told { user, ..Told::default() };
     let first = Instant::now();
     // Rights are checked only when a stream opens, so a change of the user ends the stream.
     while first.elapsed() < LASTS && caller.is_current() {
         let began = Instant::now();
-        let asked = Arc::clone(&caller.state);
+        let asked = caller.clone();
         // With many tables an event takes milliseconds to compute, which would block all clients.
         // The blocking thread may outlive this future, so it takes `told` and returns it with the
         // event.
@@ -60,7 +57,7 @@ async fn follow(caller: &Caller, client: &mpsc::Sender<Vec<u8>>) {
         let Ok((event, back)) = made.await else { return };
         told = back;
         let took = began.elapsed();
-        if client.send(event).await.is_err() {
+        if !client.send(Ok(event)).await {
             return;
         }
         tokio::select! {
@@ -81,8 +78,9 @@ struct Told {
 
 impl Told {
     /// Makes the next event.
-    fn next(&mut self, state: &ApiState) -> Vec<u8> {
-        let mut status = state.status();
+    fn next(&mut self, caller: &Caller) -> Vec<u8> {
+        let state = &caller.state;
+        let mut status = caller.status();
         let mut samples = Vec::new();
         let mut retry = "";
         if !self.is_following {

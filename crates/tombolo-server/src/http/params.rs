@@ -1,6 +1,5 @@
 //! Parameters of a request: a JSON object in the body, or the query string.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -9,48 +8,54 @@ use axum::extract::{FromRequest, Query, Request};
 use axum::http::Uri;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::DeserializeOwned;
-use tombolo::raw::Account;
 
 use super::response::{ApiError, bad};
 use super::rights::Caller;
+use super::view::Parameters;
 
 /// Longest body of a request. Larger values can be written over the Redis protocol.
 const MOST_BYTES: usize = 1 << 20;
 /// Time limit for receiving a body.
 const BODY_WITHIN: Duration = Duration::from_secs(10);
 
-/// Extractor for the user that a request comes from, and the request's parameters.
+/// Extractor for the user that a request comes from, and the request's parameters. It refuses a
+/// user who has no right to the table that they name.
 pub(super) struct Call<T>(pub(super) Caller, pub(super) T);
 
-impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Call<T> {
+impl<T: Parameters, S: Sync> FromRequest<S> for Call<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
         let (mut parts, body) = request.into_parts();
-        let caller = parts.extensions.remove().expect("only public paths have no user");
-        if let Some(account) = parts.extensions.get::<Arc<Account>>() {
-            let size =
-                body.size_hint().upper().map_or(MOST_BYTES, |size| MOST_BYTES.min(size as usize));
-            // The body, its parameters, and the write. A closed account has ended its connection.
-            let _ = account.hold(4 * size);
-        }
-        let body = read(body).await?;
-        if body.is_empty() {
-            return Ok(Call(caller, query_of(&parts.uri)?));
-        }
-        if parts.uri.query().is_some_and(|query| !query.is_empty()) {
-            return Err(bad("pass parameters in the body or in the query, not in both"));
-        }
-        let wrong = |why: &str| {
-            bad(format!("the body is not the JSON object that {} takes: {why}", parts.uri.path()))
-        };
-        // serde also reads a JSON array as a struct, by the order of its fields.
-        if body.trim_ascii_start().first() != Some(&b'{') {
-            return Err(wrong("it does not begin with {"));
-        }
-        let Json(params) = Json::from_bytes(&body).map_err(|error| wrong(&error.body_text()))?;
+        let mut caller: Caller = parts.extensions.remove().expect("only public paths have no user");
+        let size =
+            body.size_hint().upper().map_or(MOST_BYTES, |size| MOST_BYTES.min(size as usize));
+        // The body, its parameters, and the write.
+        caller.request = Some(caller.budget.share(4 * size).into());
+        let params: T = parse(&parts.uri, &read(body).await?)?;
+        // The body may have taken seconds.
+        caller.follow_user()?;
+        caller.check(params.table(), None)?;
         Ok(Call(caller, params))
     }
+}
+
+fn parse<T: DeserializeOwned>(uri: &Uri, body: &[u8]) -> Result<T, ApiError> {
+    if body.is_empty() {
+        return query_of(uri);
+    }
+    if uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(bad("pass parameters in the body or in the query, not in both"));
+    }
+    let wrong = |why: &str| {
+        bad(format!("the body is not the JSON object that {} takes: {why}", uri.path()))
+    };
+    // serde also reads a JSON array as a struct, by the order of its fields.
+    if body.trim_ascii_start().first() != Some(&b'{') {
+        return Err(wrong("it does not begin with {"));
+    }
+    let Json(params) = Json::from_bytes(body).map_err(|error| wrong(&error.body_text()))?;
+    Ok(params)
 }
 
 /// The parameters in a query string.

@@ -7,16 +7,18 @@ use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::Kind;
 use tombolo::raw::{RawRecord, RawTable};
-use tombolo_data::Members;
+use tombolo_data::{Aspect, Members};
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::given::{Given, name_of, one_of};
+use super::budget::{OverBudget, Share};
+use super::given::{Given, one_of};
 use super::params::{Call, decoded};
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
 use crate::collections::members;
 use crate::operate;
+use crate::rights::{name_of, owner_of, subject_of};
 
 /// Default number of records on a page. `MOST` is the maximum.
 const LIMIT: usize = 100;
@@ -40,7 +42,7 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     if !(1..=MOST).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
-    let table = caller.filled_table(&query.table)?;
+    let table = operate::filled_table(caller.node(), &query.table)?;
     operate::pass_barrier(&table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
@@ -56,11 +58,12 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
         if page.matcher.gave_up() {
             return Err(bad("the pattern takes too long: use a shorter one"));
         }
-        Ok(RecordsView { records: page.records, next, searched: page.searched })
+        let records = page.records.into_iter().collect::<Result<_, _>>()?;
+        Ok(response::ok(&RecordsView { records, next, searched: page.searched }))
     });
     let failed =
         |error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("no search: {error}"));
-    Ok(response::ok(&searched.await.map_err(failed)??))
+    searched.await.map_err(failed)?
 }
 
 pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
@@ -76,29 +79,29 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         (None, Some(id)) => Given::Bytes(decoded(&id)?),
         _ => return Err(bad(what)),
     };
-    let id = match table.kind() {
-        Kind::Bag => id.bytes().to_vec(),
-        // Check the rights before the lookup, whose result would reveal whether the key exists.
-        Kind::Set | Kind::OrderedSet => caller.locate(table.name(), id)?.1,
-    };
+    // Check the rights before the lookup, whose result would reveal whether the key exists.
+    let (_, id) = caller.locate(table.name(), id, owner_of)?;
     operate::pass_barrier(&table).await?;
-    // In a bag, the key is known only after the object is found, so the rights are checked then.
+    let share = &mut caller.budget.share(0);
     let found = table.read(&id, |record| {
-        let record = record?;
+        // As on the Redis port, the record of a member is no key.
+        let record = record.filter(|_| subject_of(&table, &id).aspect == Aspect::String)?;
         let (key, value) = key_and_value(&table, &id, record);
-        let may_read = caller.check(Some(table.name()), Some(&name_of(&table, &key)));
-        Some(may_read.map(|()| RecordView::new(&table, &id, &key, value, record.expires, LONGEST)))
-    });
-    let found = found.or_else(|| {
-        let members = members(&table, &id)?;
-        let may_read = caller.check_members(table.name(), &id, members.of());
-        Some(may_read.map(|()| RecordView::of_collection(&table, &id, &members, LONGEST)))
+        Some(RecordView::new(share, &table, &id, &key, value, record.expires, LONGEST))
     });
     let gone = || {
         let error = format!("table {:?} has no such record now", query.table);
         ApiError::new(StatusCode::NOT_FOUND, error)
     };
-    Ok(response::ok(&found.ok_or_else(gone)??))
+    let view = match found {
+        Some(view) => view?,
+        None => {
+            let members = members(&table, &id).ok_or_else(gone)?;
+            caller.check_members(&table, &id, members.of())?;
+            RecordView::of_collection(share, &table, &id, &members, LONGEST)?
+        }
+    };
+    Ok(share.work(|| response::ok(&view)))
 }
 
 /// A page under construction.
@@ -108,7 +111,8 @@ struct Page<'t> {
     caller: &'t Caller,
     matcher: Matcher<'t>,
     limit: usize,
-    records: Vec<RecordView>,
+    share: Share,
+    records: Vec<Result<RecordView, OverBudget>>,
     searched: usize,
     bytes: usize,
 }
@@ -116,16 +120,25 @@ struct Page<'t> {
 impl<'t> Page<'t> {
     fn new(table: &'t RawTable, caller: &'t Caller, pattern: &'t [u8], limit: usize) -> Page<'t> {
         let matcher = Matcher::new(pattern);
-        Page { table, caller, matcher, limit, records: Vec::new(), searched: 0, bytes: 0 }
+        let share = caller.budget.share(0);
+        Page { table, caller, matcher, limit, share, records: Vec::new(), searched: 0, bytes: 0 }
     }
 
     fn see(&mut self, id: &[u8], record: RawRecord<'_>) {
         self.searched += 1;
         let (key, value) = key_and_value(self.table, id, record);
         let name = name_of(self.table, &key);
-        if self.matcher.matches(&name) && self.caller.may_read(self.table.name(), &name) {
-            self.bytes += key.len() + value.len().min(BEGINNING);
-            let view = RecordView::new(self.table, id, &key, value, record.expires, BEGINNING);
+        if self.matcher.matches(&name) && self.caller.rights().may_read_record(self.table, id) {
+            self.bytes += id.len() + value.len().min(BEGINNING);
+            let view = RecordView::new(
+                &mut self.share,
+                self.table,
+                id,
+                &key,
+                value,
+                record.expires,
+                BEGINNING,
+            );
             self.records.push(view);
         }
     }
@@ -139,10 +152,16 @@ impl<'t> Page<'t> {
         // Counters and expired collections are searched too, but not passed.
         self.searched += found.len().max(usize::from(next > 0));
         for (key, members) in found {
-            let may_read = || self.caller.may_read_members(self.table.name(), &key, members.of());
+            let may_read = || self.caller.rights().may_read(self.table, &key, Some(members.of()));
             if self.matcher.matches(&key) && may_read() {
-                let view = RecordView::of_collection(self.table, &key, &members, BEGINNING);
-                self.bytes += view.key.len() + view.value.len();
+                let view = RecordView::of_collection(
+                    &mut self.share,
+                    self.table,
+                    &key,
+                    &members,
+                    BEGINNING,
+                );
+                self.bytes += key.len() + view.as_ref().map_or(0, |view| view.value.len());
                 self.records.push(view);
             }
         }

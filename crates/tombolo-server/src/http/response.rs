@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 
 use tombolo::WriteError;
 
+use super::budget::OverBudget;
 use super::view::{ErrorView, Json};
 use crate::operate::OperationError;
 
@@ -67,6 +68,12 @@ impl From<OperationError> for ApiError {
             OperationError::Conflict(_) | OperationError::Write(_) => StatusCode::CONFLICT,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+impl From<OverBudget> for ApiError {
+    fn from(error: OverBudget) -> Self {
+        Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string())
     }
 }
 

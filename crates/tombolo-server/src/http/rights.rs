@@ -1,52 +1,42 @@
 //! Rights of HTTP requests. Each request needs the same rights as a command of the Redis protocol.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use tombolo::Node;
 use tombolo::raw::RawTable;
+use tombolo::{Node, Status};
 use tombolo_data::CollectionType;
-use tombolo_redis::acl::{Denied, Request, User};
-use tombolo_redis::protocol::Command;
+use tombolo_redis::acl::{Denied, User};
 use tombolo_redis::spec::{Spec, WHILE_JOINING};
 
-use super::given::{Given, name_of};
+use super::budget::{Budget, Share};
+use super::given::Given;
 use super::response::ApiError;
 use super::settings::Access;
 use super::state::ApiState;
+use crate::operate;
 use crate::resp::acl::log::{self, Context};
 use crate::resp::commands::TABLE;
-use crate::{databases, operate};
+use crate::rights::Rights;
 
-/// Prefix of all paths that read or change data.
-const API: &str = "/api/v1/";
+/// The rights that a route needs.
+#[derive(Clone, Copy)]
+pub(super) enum Needs {
+    /// No user. For probes and scrapers; such a route must not show a record.
+    Nothing,
+    /// Any user.
+    Login,
+    /// The rights of a command of the Redis protocol.
+    Command(&'static Spec),
+    /// All rights. They are checked only at the beginning, because a restore may replace its user.
+    Everything,
+}
 
-/// For each API path, the command whose rights it needs. Unlisted paths need an unrestricted user.
-const COMMANDS: &[(&str, &str)] = &[
-    ("status", "tombolo|status"),
-    ("status/live", "tombolo|status"),
-    ("slowlog", "slowlog|get"),
-    ("record", "get"),
-    ("record/members", "get"),
-    ("records", "scan"),
-    ("records/set", "set"),
-    ("records/delete", "del"),
-    ("watch", "scan"),
-    ("tables", "tombolo|tables"),
-    ("tables/create", "tombolo|create"),
-    ("tables/alter", "tombolo|alter"),
-    ("tables/drop", "tombolo|drop"),
-    ("tables/approve", "tombolo|approve"),
-    ("tables/choose", "tombolo|choose"),
-    ("members/forget", "tombolo|forget"),
-    ("conflicts", "tombolo|conflicts"),
-    ("conflicts/resolve", "tombolo|resolve"),
-    ("conflicts/undo", "tombolo|undo"),
-    ("converged", "tombolo|converged"),
-    ("digest", "tombolo|fingerprint"),
-];
+/// Interval at which a request that waits looks at its user.
+pub(super) const LOOK: Duration = Duration::from_millis(250);
 
 /// Text that stands in for the command name when a request that needs all rights is refused.
 const EVERY_COMMAND: &str = "every command";
@@ -71,49 +61,49 @@ pub(super) struct Caller {
     pub(super) name: String,
     pub(super) user: Arc<User>,
     pub(super) state: Arc<ApiState>,
-    peer: SocketAddr,
-    /// Command whose rights the request needs. `None` if it needs all rights.
-    command: Option<&'static Spec>,
+    pub(super) peer: SocketAddr,
+    pub(super) needs: Needs,
+    /// The memory of the request's connection.
+    pub(super) budget: Arc<Budget>,
+    /// The memory of the parameters, which is charged for as long as the request runs.
+    pub(super) request: Option<Arc<Share>>,
 }
 
 impl Caller {
-    pub(super) fn new(
-        state: Arc<ApiState>,
-        name: String,
-        user: Arc<User>,
-        peer: SocketAddr,
-        path: &str,
-    ) -> Caller {
-        let known = path.strip_prefix(API).and_then(|path| {
-            COMMANDS.iter().find(|(known, _)| *known == path).map(|(_, command)| *command)
-        });
-        let command = known.and_then(|command| TABLE.named(command.as_bytes()));
-        Caller { name, user, state, peer, command }
+    pub(super) fn rights(&self) -> Rights<'_> {
+        Rights { user: &self.user, node: self.node(), commands: &TABLE }
+    }
+
+    /// Returns the node's status, without the keys that the user may not read.
+    pub(super) fn status(&self) -> Status {
+        let mut status = self.state.status();
+        self.rights().hide_in(&mut status.tables);
+        status
     }
 
     pub(super) fn node(&self) -> &Node {
         &self.state.node
     }
 
-    /// Looks up a table and a key in it, if the user has the rights on both.
-    pub(super) fn locate(&self, name: &str, key: Given) -> Result<(RawTable, Vec<u8>), ApiError> {
+    /// Looks up a table and a key in it, if the user has the rights on both. `named` returns the
+    /// name that the rights go by.
+    pub(super) fn locate(
+        &self,
+        name: &str,
+        key: Given,
+        named: for<'k> fn(&RawTable, &'k [u8]) -> Cow<'k, [u8]>,
+    ) -> Result<(RawTable, Vec<u8>), ApiError> {
         let found = operate::table(self.node(), name).and_then(|table| {
             let key = key.key(&table)?;
             Ok((table, key))
         });
         // The rights come first, because an error tells something about the table.
         let key_name = match &found {
-            Ok((table, key)) => name_of(table, key),
+            Ok((table, key)) => named(table, key),
             Err(_) => key.bytes().into(),
         };
         self.check(Some(name), Some(&key_name))?;
         Ok(found?)
-    }
-
-    /// Looks up a table to read it, if the user has the rights on the table.
-    pub(super) fn filled_table(&self, name: &str) -> Result<RawTable, ApiError> {
-        self.check(Some(name), None)?;
-        Ok(operate::filled_table(self.node(), name)?)
     }
 
     /// Returns false once the user has been changed or deleted. The user's streams must end then.
@@ -126,20 +116,41 @@ impl Caller {
         self.state.users.find(&self.name).is_some_and(same)
     }
 
-    /// Checks that the user may use this path at all. Handlers check the table and the key.
-    pub(super) fn check_path(&self, path: &str, is_joining: bool) -> Result<(), ApiError> {
+    /// Takes over changes of the user, and checks the route again. Fails if the user was deleted.
+    pub(super) fn follow_user(&mut self) -> Result<(), ApiError> {
+        let user = self.state.users.find(&self.name).filter(|user| user.id == self.user.id);
+        self.user = user.ok_or_else(|| {
+            ApiError::new(StatusCode::FORBIDDEN, format!("the user {} was deleted", self.name))
+        })?;
+        self.check_route(false)
+    }
+
+    /// Resolves once the user is deleted, or has lost the command of the route.
+    pub(super) async fn revoked(mut self) -> ApiError {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            if self.follow_user().is_err() {
+                let error = "the user lost its rights meanwhile; the request may have taken effect";
+                return ApiError::new(StatusCode::FORBIDDEN, error);
+            }
+        }
+    }
+
+    /// Checks that the user may use the route at all.
+    pub(super) fn check_route(&self, is_joining: bool) -> Result<(), ApiError> {
+        let (command, is_allowed, works_early) = match self.needs {
+            Needs::Nothing | Needs::Login => return Ok(()),
+            Needs::Command(spec) => (spec.name, self.user.may_run(spec), spec.has(WHILE_JOINING)),
+            Needs::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
+        };
         // The cluster may have revoked the credentials that this node still knows from its files.
-        let works =
-            !path.starts_with(API) || self.command.is_some_and(|spec| spec.has(WHILE_JOINING));
-        if is_joining && !works {
+        if is_joining && !works_early {
             let error = "this node has not joined its cluster yet; /ready says what it waits for";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
         }
-        let is_open = !path.starts_with(API) || self.user.is_unrestricted();
-        if is_open || self.command.is_some_and(|spec| self.user.may_run(spec)) {
+        if is_allowed {
             return Ok(());
         }
-        let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
         self.log(Denied::Command, command.as_bytes());
         Err(self.refusal(command))
     }
@@ -147,13 +158,12 @@ impl Caller {
     /// Checks the user's rights on the request's table and key. Without a table, the request
     /// concerns all tables.
     pub(super) fn check(&self, table: Option<&str>, key: Option<&[u8]>) -> Result<(), ApiError> {
-        let checked = match self.command {
-            Some(spec) => self.permits(spec, table, key),
-            None if self.user.is_unrestricted() => Ok(()),
-            None => Err(Denied::Command),
+        let (command, checked) = match self.needs {
+            Needs::Command(spec) => (spec.name, self.rights().permit(spec, table, key)),
+            _ if self.user.is_unrestricted() => return Ok(()),
+            _ => (EVERY_COMMAND, Err(Denied::Command)),
         };
         let Err(denied) = checked else { return Ok(()) };
-        let command = self.command.map_or(EVERY_COMMAND, |spec| spec.name);
         let object = key.filter(|_| matches!(denied, Denied::Key(_)));
         self.log(denied, object.unwrap_or(command.as_bytes()));
         // The refusal names the missing right, for the administrator who can grant it.
@@ -162,63 +172,17 @@ impl Caller {
         Err(self.refusal(&format!("{command}{table}{key}")))
     }
 
-    /// True if the user may read a key.
-    pub(super) fn may_read(&self, table: &str, key: &[u8]) -> bool {
-        self.may_call("get", table, key)
-    }
-
-    /// True if the user may read all members of a collection.
-    pub(super) fn may_read_members(&self, table: &str, key: &[u8], of: CollectionType) -> bool {
-        let command = match of {
-            CollectionType::Counter => "get",
-            CollectionType::Hash => "hgetall",
-            CollectionType::Set => "smembers",
-            CollectionType::SortedSet => "zrange",
-            CollectionType::List => "lrange",
-            CollectionType::Stream => "xrange",
-        };
-        self.may_call(command, table, key)
-    }
-
     /// Checks that the user may read all members of a collection.
     pub(super) fn check_members(
         &self,
-        table: &str,
+        table: &RawTable,
         key: &[u8],
         of: CollectionType,
     ) -> Result<(), ApiError> {
-        match self.may_read_members(table, key, of) {
+        match self.rights().may_read(table, key, Some(of)) {
             true => Ok(()),
             false => Err(self.refusal("the command that reads all members of this type")),
         }
-    }
-
-    fn may_call(&self, command: &str, table: &str, key: &[u8]) -> bool {
-        let permits = |spec| self.permits(spec, Some(table), Some(key)).is_ok();
-        self.user.is_unrestricted() || TABLE.named(command.as_bytes()).is_some_and(permits)
-    }
-
-    fn permits(
-        &self,
-        spec: &'static Spec,
-        table: Option<&str>,
-        key: Option<&[u8]>,
-    ) -> Result<(), Denied> {
-        if self.user.is_unrestricted() {
-            return Ok(());
-        }
-        // Build the equivalent Redis command, so that the same ACL check applies.
-        let mut words: Vec<&[u8]> = spec.name.split('|').map(str::as_bytes).collect();
-        // TOMBOLO subcommands take the table as an argument; plain Redis commands do not.
-        if words.len() > 1 {
-            words.extend(table.map(str::as_bytes));
-        }
-        words.extend(key);
-        let command: Command = words.into_iter().collect();
-        let table = table.unwrap_or_default();
-        let database = |number| databases::table_name(self.node(), number);
-        let request = Request { spec, args: command.args(), table, database: &database };
-        self.user.check(&request)
     }
 
     /// Returns the classes of requests that the user may make. The dashboard offers only these.
@@ -248,17 +212,5 @@ impl Caller {
             "the user {name} has no right to this: it needs {what}; ACL SETUSER can allow it"
         );
         ApiError::new(StatusCode::FORBIDDEN, error)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{COMMANDS, TABLE};
-
-    #[test]
-    fn every_command_exists() {
-        for (path, command) in COMMANDS {
-            assert!(TABLE.named(command.as_bytes()).is_some(), "{path}");
-        }
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct ApiState {
     pub(super) restores: Places,
     /// Clients of the live status. Each costs one status computation per second.
     pub(super) viewers: Places,
-    /// Clients that watch a table. Each holds up to 1 MiB of changes if it is slow.
+    /// Clients that watch a table.
     pub(super) watches: Places,
     pub(super) history: History,
     pub(super) scrapes: Scrapes,

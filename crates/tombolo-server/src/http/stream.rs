@@ -1,47 +1,55 @@
 //! A response whose body is made piece by piece while the client reads it.
 
-use std::convert::Infallible;
-use std::error::Error;
+use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::Frame;
 use tokio::sync::mpsc;
 
+use super::budget::{Budget, Share};
+
+type Piece = (io::Result<Vec<u8>>, Share);
+
 /// Returns a body, and the sender of its pieces. One piece is made ahead while the client reads the
-/// one before. The body ends when the sender is dropped, and sending fails once the client is gone.
-pub(super) fn stream() -> (mpsc::Sender<Vec<u8>>, Body) {
-    open(Ok::<_, Infallible>)
+/// one before. The body ends when the sender is dropped.
+pub(super) fn stream(budget: &Arc<Budget>) -> (Sender, Body) {
+    let (pieces, receiver) = mpsc::channel(1);
+    (Sender { pieces, budget: Arc::clone(budget) }, Body::new(Pieces(receiver)))
 }
 
-/// Does the same as [`stream`]. An error cuts the response off, so that the client sees no end.
-pub(super) fn fallible_stream<E: Error + Send + Sync + 'static>()
--> (mpsc::Sender<Result<Vec<u8>, E>>, Body) {
-    open(|piece| piece)
+pub(super) struct Sender {
+    pieces: mpsc::Sender<Piece>,
+    budget: Arc<Budget>,
 }
 
-fn open<T: Send + 'static, E: Error + Send + Sync + 'static>(
-    bytes: fn(T) -> Result<Vec<u8>, E>,
-) -> (mpsc::Sender<T>, Body) {
-    let (sender, pieces) = mpsc::channel(1);
-    (sender, Body::new(Pieces { pieces, bytes }))
+impl Sender {
+    /// Sends a piece, and waits until the next one may be made. Returns false if the client is
+    /// gone. An error cuts the response off, so that the client sees no end.
+    pub(super) async fn send(&self, piece: io::Result<Vec<u8>>) -> bool {
+        let share = self.budget.share(piece.as_ref().map_or(0, Vec::len));
+        self.pieces.send((piece, share)).await.is_ok() && self.pieces.reserve().await.is_ok()
+    }
+
+    /// Resolves when the client is gone.
+    pub(super) async fn closed(&self) {
+        self.pieces.closed().await;
+    }
 }
 
-struct Pieces<T, E> {
-    pieces: mpsc::Receiver<T>,
-    bytes: fn(T) -> Result<Vec<u8>, E>,
-}
+struct Pieces(mpsc::Receiver<Piece>);
 
-impl<T, E> HttpBody for Pieces<T, E> {
+impl HttpBody for Pieces {
     type Data = Bytes;
-    type Error = E;
+    type Error = io::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, E>>> {
-        let piece = self.pieces.poll_recv(context);
-        piece.map(|piece| piece.map(|piece| Ok(Frame::data((self.bytes)(piece)?.into()))))
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let piece = self.0.poll_recv(context);
+        piece.map(|piece| piece.map(|(piece, _)| Ok(Frame::data(piece?.into()))))
     }
 }

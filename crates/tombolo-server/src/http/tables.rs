@@ -12,11 +12,10 @@ use crate::declare::{self, DeclarationChanges, Field, PATIENCE};
 use crate::operate::{self, OperationError};
 
 pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
-    response::field("tables", caller.node().status().tables)
+    response::field("tables", caller.status().tables)
 }
 
 pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
-    caller.check(Some(&query.name), None)?;
     declare::check_name(&query.name).map_err(bad)?;
     let declaration = changes(&query)?.declaration();
     declaration.check().map_err(bad)?;
@@ -33,13 +32,11 @@ pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
 }
 
 pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
-    caller.check(Some(&query.name), None)?;
     operate::alter(caller.node(), &query.name, changes(&query)?).await?;
     show(&caller, &query.name)
 }
 
 pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.check(Some(&query.name), None)?;
     operate::drop(caller.node(), &query.name).await?;
     Ok(response::field("dropped", query.name))
 }
@@ -67,20 +64,18 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
 }
 
 pub(super) async fn approve(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.check(Some(&query.name), None)?;
     caller.node().admin().approve(&query.name).map_err(OperationError::from)?;
     show(&caller, &query.name)
 }
 
 pub(super) async fn choose(Call(caller, query): Call<NameQuery>) -> Answer {
-    caller.check(Some(&query.name), None)?;
     caller.node().admin().choose_side(&query.name).map_err(OperationError::from)?;
     show(&caller, &query.name)
 }
 
 /// Responds with the table's current state.
 fn show(caller: &Caller, name: &str) -> Answer {
-    let status = caller.node().status();
+    let status = caller.status();
     let table = status.tables.iter().find(|table| table.name == name);
     // Another client may have dropped the table in the meantime.
     let gone = || ApiError::new(StatusCode::CONFLICT, format!("table {name:?} is gone"));

@@ -15,8 +15,8 @@ pub use live::{ClientsSample, LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
     ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, MembersQuery, NameQuery,
-    RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery, SetQuery,
-    TableQuery, UndoQuery, WatchQuery,
+    Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery,
+    SetQuery, TableQuery, UndoQuery, WatchQuery,
 };
 
 pub use crate::conflicts::ConflictsView;
@@ -28,7 +28,10 @@ pub trait Json: Serialize {
     /// The view as JSON with a line end.
     fn to_json(&self) -> String {
         // Encoding cannot fail: views consist of strings, numbers, lists and maps with string keys.
-        serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
+        let mut json = serde_json::to_string_pretty(self).unwrap_or_default() + "\n";
+        // The budget of clients counts the length of an answer.
+        json.shrink_to_fit();
+        json
     }
 }
 

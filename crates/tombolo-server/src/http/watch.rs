@@ -1,21 +1,25 @@
 //! Changes of a table as server-sent events.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::http::HeaderMap;
-use tokio::sync::mpsc;
+use serde::Serialize;
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout};
 use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Cursor, WatchEvent};
-use tombolo_data::{Aspect, Subject};
+use tombolo_data::Aspect;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
-use super::given::name_of;
+use super::budget::OverBudget;
 use super::params::Call;
 use super::response::{self, Answer, bad};
-use super::rights::Caller;
-use super::stream::stream;
-use super::view::{ChangeView, WatchQuery};
+use super::rights::{Caller, LOOK};
+use super::stream::{Sender, stream};
+use super::view::{ChangeView, ErrorView, WatchQuery};
+use crate::operate;
+use crate::rights::{name_of, subject_of, type_of};
 
 /// Duration of a stream, shorter than a connection's lifetime. The next stream resumes at the
 /// cursor.
@@ -26,7 +30,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 /// Streams the content of a table, and then its changes.
 pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQuery>) -> Answer {
-    let table = caller.filled_table(&query.table)?;
+    let table = operate::filled_table(caller.node(), &query.table)?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
@@ -44,7 +48,7 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
         Some(cursor) => table.watch_from(filter, cursor),
         None => table.watch(filter),
     };
-    let (client, body) = stream();
+    let (client, body) = stream(&caller.budget);
     tokio::spawn(async move {
         let _place = place;
         follow(&table, watch, pattern.as_bytes(), &caller, &client).await;
@@ -58,53 +62,84 @@ async fn follow(
     mut watch: Watch,
     pattern: &[u8],
     caller: &Caller,
-    client: &mpsc::Sender<Vec<u8>>,
+    client: &Sender,
 ) {
     let ends = Instant::now() + LASTS;
     let mut matcher = Matcher::new(pattern);
+    let mut waiting = caller.budget.share(0);
     while Instant::now() < ends {
         let event = tokio::select! {
-            event = timeout(SIGN_OF_LIFE, watch.next()) => event,
+            biased;
             () = client.closed() => return,
+            event = timeout(SIGN_OF_LIFE, watch.next()) => event,
         };
         // Check after the wait, so that a user whose rights were revoked gets no further event.
         if !caller.is_current() {
             return;
         }
+        waiting.hold(watch.held());
         let text = match event {
             // A line that begins with a colon is a comment, which browsers do not show to the page.
-            Err(_) => ":\n\n".to_owned(),
+            Err(_) => Ok(Some(b":\n\n".to_vec())),
             Ok(None) => return,
-            Ok(Some(event)) => {
-                // Reset the matcher's work limit, which applies to each event separately.
-                matcher.go_on();
-                let name = key_of(&event).map(|key| name_of(table, key));
-                let subject = name.as_deref().map(Subject::of);
-                // A member is visible to users who may read its collection.
-                let may_read = |Subject { key, aspect }| match aspect {
-                    Aspect::Member(of, _) | Aspect::Increments(of, _) => {
-                        caller.may_read_members(table.name(), key, of)
-                    }
-                    Aspect::String | Aspect::Lifetime | Aspect::Cleared => {
-                        caller.may_read(table.name(), key)
-                    }
-                };
-                if subject.is_some_and(|it| !matcher.matches(it.key) || !may_read(it)) {
-                    continue;
-                }
-                let view = match subject.filter(|it| it.aspect != Aspect::String) {
-                    Some(subject) => ChangeView::of_member(table, subject),
-                    None => Some(ChangeView::new(table, &event)),
-                };
-                let Some(view) = view else { continue };
-                let json = serde_json::to_string(&view).unwrap_or_default();
-                format!("id: {}\ndata: {json}\n\n", watch.cursor())
+            Ok(Some(event)) => show(table, &watch, &event, &mut matcher, caller),
+        };
+        let text = match text {
+            Ok(Some(text)) => text,
+            // A large table may have nothing else, and must not keep the thread to itself.
+            Ok(None) => {
+                consume_budget().await;
+                continue;
+            }
+            Err(error) => {
+                drop(watch);
+                let view = ErrorView { error: error.to_string() };
+                client.send(Ok(event_of("event: error".to_owned(), &view))).await;
+                return;
             }
         };
-        if client.send(text.into_bytes()).await.is_err() {
-            return;
+        let mut sent = pin!(client.send(Ok(text)));
+        // Changes pile up while the client does not read.
+        while timeout(LOOK, &mut sent).await.is_err() {
+            waiting.hold(watch.held());
+            if !caller.is_current() {
+                return;
+            }
         }
     }
+}
+
+/// Returns the text of an event, or `None` if the client does not get it.
+fn show(
+    table: &RawTable,
+    watch: &Watch,
+    event: &WatchEvent,
+    matcher: &mut Matcher<'_>,
+    caller: &Caller,
+) -> Result<Option<Vec<u8>>, OverBudget> {
+    // Reset the matcher's work limit, which applies to each event separately.
+    matcher.go_on();
+    let subject = key_of(event).map(|key| subject_of(table, key));
+    if let Some(subject) = subject {
+        let name = name_of(table, subject.key);
+        if !matcher.matches(&name) || !caller.rights().may_read(table, &name, type_of(subject)) {
+            return Ok(None);
+        }
+    }
+    let share = &mut caller.budget.share(0);
+    let view = match subject.filter(|it| it.aspect != Aspect::String) {
+        Some(subject) => ChangeView::of_member(share, table, subject)?,
+        None => Some(ChangeView::new(share, table, event)?),
+    };
+    Ok(view.map(|view| share.work(|| event_of(format!("id: {}", watch.cursor()), &view))))
+}
+
+fn event_of(first_line: String, data: &impl Serialize) -> Vec<u8> {
+    let mut text = (first_line + "\ndata: ").into_bytes();
+    serde_json::to_writer(&mut text, data).expect("a view consists of strings and numbers");
+    text.extend(b"\n\n");
+    text.shrink_to_fit();
+    text
 }
 
 fn key_of(event: &WatchEvent) -> Option<&[u8]> {

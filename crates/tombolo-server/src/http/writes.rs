@@ -12,13 +12,14 @@ use super::response::{self, Answer, ApiError, bad};
 use super::view::{DeleteQuery, SetQuery};
 use crate::declare::PATIENCE;
 use crate::operate::OperationError;
+use crate::rights::name_of;
 use crate::time::{moment, unix_millis};
 
 /// Writes a record. In a bag it adds the value to the objects of the key.
 pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let value = required(query.value, query.value_base64, "value")?;
-    let (table, key) = caller.locate(&query.table, key)?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
     let value = value.value(&table, &key)?;
     if query.keep_ttl && (query.ttl_ms.is_some() || table.kind() == Kind::Bag) {
         return Err(bad("keep_ttl goes neither with ttl_ms nor with a bag: leave it out"));
@@ -42,7 +43,7 @@ pub(super) async fn set(Call(caller, query): Call<SetQuery>) -> Answer {
 /// Deletes a record. In a bag it deletes all objects of the key.
 pub(super) async fn delete(Call(caller, query): Call<DeleteQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
-    let (table, key) = caller.locate(&query.table, key)?;
+    let (table, key) = caller.locate(&query.table, key, name_of)?;
     let receipt = match table.kind() {
         Kind::Bag => table.remove(&key).map_err(OperationError::from)?,
         Kind::Set | Kind::OrderedSet => write(&table, key, Edit::Delete).await?,

@@ -23,6 +23,7 @@ mod pubsub;
 mod resp;
 mod resp_crowd;
 mod revoking;
+mod routes;
 mod scanning;
 mod scripting;
 mod sentinel;

@@ -67,6 +67,11 @@ impl Restore {
         Ok(())
     }
 
+    /// Returns the number of bytes that the restore keeps until their block or key is complete.
+    pub fn held(&self) -> usize {
+        self.reader.held() + self.targets.iter().flatten().map(Target::open_bytes).sum::<usize>()
+    }
+
     /// Ends the restore after the last bytes. An exact restore deletes only here, once the file is
     /// known to be whole. Returns when every node that is up has the data, after 30 s at most.
     ///

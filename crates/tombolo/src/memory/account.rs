@@ -44,6 +44,18 @@ impl Account {
         self.hold_and_promise(bytes, 0)
     }
 
+    /// Does the same as [`Account::hold`], before work that cannot be interrupted. Returns false,
+    /// and changes nothing, if `bytes` are many and the budget has no room for them. Closing the
+    /// account of other such work would not free its memory in time.
+    pub fn try_hold(&self, bytes: usize) -> bool {
+        if bytes <= self.memory.reserved_for_clients() / 8 {
+            return self.hold(bytes).is_ok();
+        }
+        let _alone = self.memory.trying.lock();
+        let more = bytes.saturating_sub(self.entry.bytes.load(Relaxed));
+        more <= self.memory.left_for_clients() && self.hold(bytes).is_ok()
+    }
+
     /// Does the same as [`Account::hold`], for a client that will allocate `promised` bytes more.
     #[inline]
     pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {

@@ -50,6 +50,8 @@ pub(crate) struct Memory {
     accounts: Mutex<HashMap<usize, Arc<Entry>>>,
     /// Sum of the bytes of all accounts, the promised ones included.
     claimed: AtomicUsize,
+    /// Held by an account between its look at the room and its claim.
+    pub(super) trying: Mutex<()>,
     /// Sum of the promised bytes.
     promised: AtomicUsize,
     /// Bytes that the system grants to the process; 0 if that is unknown.

@@ -183,6 +183,11 @@ impl Inbox {
         waiting.waker.take()
     }
 
+    /// Returns the bytes of the keys and values that wait.
+    pub(crate) fn held(&self) -> usize {
+        self.state.lock().bytes
+    }
+
     /// Makes the watcher read the feed itself from now on. Returns its waker.
     pub(crate) fn fall_behind(&self) -> Option<Waker> {
         let mut waiting = self.state.lock();

@@ -160,6 +160,11 @@ impl Reader {
         Reader { content, bytes, at: 0, begun: false, ended: false, blocks: 0, chain: 0 }
     }
 
+    /// Returns the number of bytes that wait for the rest of their block.
+    pub(crate) fn held(&self) -> usize {
+        self.bytes.len() - self.at
+    }
+
     /// Adds the next bytes of the container.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.bytes.drain(..self.at);

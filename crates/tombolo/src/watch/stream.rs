@@ -159,6 +159,17 @@ impl Watch {
         Cursor { process: first.me, table: first.id, numbers }
     }
 
+    /// Returns the bytes of the keys and values that the watch keeps until they are taken.
+    pub fn held(&self) -> usize {
+        let told = self.told.iter().map(|event| match event {
+            WatchEvent::Insert { key, value, .. } => key.len() + value.len(),
+            // Only the table's content waits here.
+            _ => 0,
+        });
+        let changes = self.changes.iter().map(|(_, it)| it.key.len() + it.value.len());
+        told.chain(changes).chain(self.places.iter().map(|place| place.inbox.held())).sum()
+    }
+
     fn reach(&self, index: usize) -> u64 {
         let place = &self.places[index];
         if self.changes.iter().any(|(of, _)| *of == index) {

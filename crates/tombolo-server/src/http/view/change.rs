@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tombolo::WatchEvent;
 use tombolo::raw::RawTable;
-use tombolo_data::{Aspect, Stream, StreamPart, Subject};
+use tombolo_data::{Aspect, Member, Stream, StreamPart, Subject};
 
 use crate::collections::{fields_of, members, value_of};
+use crate::http::budget::{OverBudget, Share};
 use crate::time::millis;
 
 /// One event of `/api/v1/watch`.
@@ -41,23 +42,37 @@ pub struct ChangedRecord {
 impl ChangeView {
     /// Describes a change to a collection's member. Returns `None` for a change of the collection's
     /// lifetime, and of a stream's groups.
-    pub(in crate::http) fn of_member(table: &RawTable, subject: Subject<'_>) -> Option<ChangeView> {
+    pub(in crate::http) fn of_member(
+        share: &mut Share,
+        table: &RawTable,
+        subject: Subject<'_>,
+    ) -> Result<Option<ChangeView>, OverBudget> {
         let (Aspect::Member(of, name) | Aspect::Increments(of, name)) = subject.aspect else {
-            return None;
+            return Ok(None);
         };
+        share.reserve([subject.key, name])?;
         // Report the member's current state. If it has changed since this event, another event
         // follows.
         let found = members(table, subject.key).filter(|found| found.of() == of);
-        let (name, member) = match subject.stream_part() {
+        let view = |name, member| Some(ChangeView::with_member(subject.key, name, member));
+        match subject.stream_part() {
             None => {
-                let member = found.and_then(|found| Some(value_of(of, found.get(name)?)));
-                (String::from_utf8_lossy(name).into_owned(), member)
+                let member = found.as_ref().and_then(|found| found.get(name));
+                share.reserve(member.map(Member::value))?;
+                let name = String::from_utf8_lossy(name).into_owned();
+                Ok(share.work(|| view(name, member.map(|member| value_of(of, member)))))
             }
             Some(StreamPart::Entry(id)) => {
-                (id.to_string(), found.and_then(|it| Stream::from(it).get(id).map(fields_of)))
+                let stream = found.map(Stream::from);
+                let entry = stream.as_ref().and_then(|stream| stream.get(id));
+                share.reserve(entry.iter().flat_map(|entry| entry.fields()))?;
+                Ok(share.work(|| view(id.to_string(), entry.map(fields_of))))
             }
-            Some(_) => return None,
-        };
+            Some(_) => Ok(None),
+        }
+    }
+
+    fn with_member(key: &[u8], name: String, member: Option<Value>) -> ChangeView {
         let change = if member.is_some() { "update" } else { "delete" };
         let value = match member {
             Some(Value::String(text)) => text,
@@ -65,18 +80,22 @@ impl ChangeView {
             Some(other) => other.to_string(),
         };
         let record = ChangedRecord {
-            key: String::from_utf8_lossy(subject.key).into_owned(),
-            key_base64: BASE64_STANDARD.encode(subject.key),
+            key: String::from_utf8_lossy(key).into_owned(),
+            key_base64: BASE64_STANDARD.encode(key),
             value_base64: BASE64_STANDARD.encode(&value),
             value,
             expires: None,
             member: Some(name),
         };
-        Some(ChangeView { change: change.to_owned(), record: Some(record) })
+        ChangeView { change: change.to_owned(), record: Some(record) }
     }
 
     /// Describes an event of a record, or of the watch itself.
-    pub(in crate::http) fn new(table: &RawTable, event: &WatchEvent) -> ChangeView {
+    pub(in crate::http) fn new(
+        share: &mut Share,
+        table: &RawTable,
+        event: &WatchEvent,
+    ) -> Result<ChangeView, OverBudget> {
         let (change, key, value, expires) = match event {
             WatchEvent::Insert { key, value, expires } => ("insert", key, value, *expires),
             WatchEvent::Update { key, value, expires } => ("update", key, value, *expires),
@@ -84,18 +103,21 @@ impl ChangeView {
             WatchEvent::Conflict { key, value, expires } => ("conflict", key, value, *expires),
             WatchEvent::Delete { key, value, .. } => ("delete", key, value, None),
             WatchEvent::Hidden { key, value } => ("hidden", key, value, None),
-            WatchEvent::Current => return ChangeView { change: "current".into(), record: None },
+            WatchEvent::Current => {
+                return Ok(ChangeView { change: "current".into(), record: None });
+            }
             // Report unknown event types as a reset, which makes the client read the table again.
-            _ => return ChangeView { change: "reset".into(), record: None },
+            _ => return Ok(ChangeView { change: "reset".into(), record: None }),
         };
-        let record = ChangedRecord {
+        share.reserve([&key[..], value])?;
+        let record = share.work(|| ChangedRecord {
             key: table.show_key(key),
             key_base64: BASE64_STANDARD.encode(key),
             value: table.show_value(value, usize::MAX),
             value_base64: BASE64_STANDARD.encode(value),
             expires: expires.map(millis),
             member: None,
-        };
-        ChangeView { change: change.to_owned(), record: Some(record) }
+        });
+        Ok(ChangeView { change: change.to_owned(), record: Some(record) })
     }
 }

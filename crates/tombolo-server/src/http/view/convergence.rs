@@ -6,6 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::{Deserialize, Serialize};
 use tombolo::raw::Digest;
 
+use crate::http::budget::{OverBudget, Share};
+
 /// `/api/v1/digest?table=T`: checksums of a table, to compare it with another node's.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DigestView {
@@ -43,8 +45,12 @@ pub struct DigestPartView {
 }
 
 impl DigestPartView {
-    pub(crate) fn new(keys: &[(Vec<u8>, u64)]) -> Self {
-        Self { keys: keys.iter().map(|(key, sum)| SumView::new(key, *sum)).collect() }
+    pub(in crate::http) fn new(
+        share: &mut Share,
+        keys: &[(Vec<u8>, u64)],
+    ) -> Result<Self, OverBudget> {
+        share.reserve(keys.iter().map(|(key, _)| &key[..]))?;
+        Ok(Self { keys: keys.iter().map(|(key, sum)| SumView::new(key, *sum)).collect() })
     }
 }
 

@@ -8,6 +8,7 @@ use tombolo::raw::RawTable;
 use tombolo_data::Members;
 
 use crate::collections::{length, to_json, type_name};
+use crate::http::budget::{OverBudget, Share};
 use crate::time::millis;
 
 /// `/api/v1/records`: one page of a search through a table.
@@ -53,15 +54,19 @@ impl RecordView {
 
     /// Shows a record with at most `most` bytes of its value.
     pub(in crate::http) fn new(
+        share: &mut Share,
         table: &RawTable,
         id: &[u8],
         key: &[u8],
         value: &[u8],
         expires: Option<SystemTime>,
         most: usize,
-    ) -> RecordView {
+    ) -> Result<RecordView, OverBudget> {
         let shown = &value[..value.len().min(most)];
-        RecordView {
+        share.reserve([key, shown])?;
+        // The id of an object of a bag may hold all of it.
+        share.reserve(id.get(key.len()..))?;
+        Ok(share.work(|| RecordView {
             id: BASE64_STANDARD.encode(id),
             key: table.show_key(key),
             key_base64: BASE64_STANDARD.encode(key),
@@ -71,22 +76,23 @@ impl RecordView {
             members: None,
             expires: expires.map(millis),
             collection: table.is_typed().then(|| RecordView::JSON.to_owned()),
-        }
+        }))
     }
 
     /// Shows a collection with about `most` bytes of members.
     pub(in crate::http) fn of_collection(
+        share: &mut Share,
         table: &RawTable,
         key: &[u8],
         members: &Members,
         most: usize,
-    ) -> RecordView {
-        let (json, left) = to_json(members, most);
+    ) -> Result<RecordView, OverBudget> {
+        let (json, is_whole) = to_json(members, most);
         let expires = members.expires();
-        let view = RecordView::new(table, key, key, json.as_bytes(), expires, json.len());
+        let view = RecordView::new(share, table, key, key, json.as_bytes(), expires, json.len())?;
         let name = type_name(members.of()).to_owned();
         // Clients recognise a part of a value by a size that exceeds it.
-        let bytes = if left == 0 { view.bytes } else { members.bytes().max(view.bytes + left) };
-        RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view }
+        let bytes = if is_whole { view.bytes } else { members.bytes().max(view.bytes + 1) };
+        Ok(RecordView { bytes, members: Some(length(members)), collection: Some(name), ..view })
     }
 }

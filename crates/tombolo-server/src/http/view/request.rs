@@ -1,6 +1,7 @@
 //! Parameters of requests, given as a JSON object or as a query string.
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 /// Parameters of requests that concern one table, or all tables if none is named.
 #[derive(Debug, Deserialize)]
@@ -159,4 +160,29 @@ pub(in crate::http) struct RehearseQuery {
 #[serde(deny_unknown_fields)]
 pub(in crate::http) struct CutQuery {
     pub(in crate::http) peer: Option<String>,
+}
+
+/// The parameters of a route.
+pub(in crate::http) trait Parameters: DeserializeOwned {
+    /// Returns the table on which the user needs rights. `None` stands for all tables.
+    fn table(&self) -> Option<&str>;
+}
+
+macro_rules! tables {
+    ($($($query:ty),+ => $table:expr;)+) => {$($(
+        impl Parameters for $query {
+            fn table(&self) -> Option<&str> {
+                let table: fn(&Self) -> Option<&str> = $table;
+                table(self)
+            }
+        }
+    )+)+};
+}
+
+tables! {
+    RecordsQuery, RecordQuery, MembersQuery, WatchQuery, DigestQuery => |it| Some(&it.table);
+    SetQuery, DeleteQuery, ResolveQuery => |it| Some(&it.table);
+    TableQuery, ConflictsQuery, UndoQuery => |it| it.table.as_deref();
+    DeclareQuery, NameQuery => |it| Some(&it.name);
+    RecoverQuery, RehearseQuery, CutQuery => |_| None;
 }

@@ -109,6 +109,7 @@ fn event(reply: &mut Reply, event: &KeyEvent) {
 }
 
 fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    session.authorize_record(&session.table, args.at(2))?;
     reply.each(&session.table.siblings(args.at(2)), event);
     Ok(())
 }
@@ -131,6 +132,7 @@ fn parse_choice(args: Args<'_>) -> Result<Choice<'_>, Failure> {
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let choice = parse_choice(args)?;
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
+    session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }

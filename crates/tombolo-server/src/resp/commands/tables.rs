@@ -56,7 +56,8 @@ pub(super) const ROWS: &[Row] = &[
 ];
 
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let status = session.shared.node.status();
+    let mut status = session.shared.node.status();
+    session.record_rights().hide_in(&mut status.tables);
     reply.map(11);
     reply.field("name").text(&status.name);
     reply.field("cluster").text(&status.cluster);
@@ -88,7 +89,9 @@ fn strict(reply: &mut Reply, group: &StrictStatus) {
 }
 
 fn list(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.each(&session.shared.node.status().tables, table);
+    let mut tables = session.shared.node.status().tables;
+    session.record_rights().hide_in(&mut tables);
+    reply.each(&tables, table);
     Ok(())
 }
 

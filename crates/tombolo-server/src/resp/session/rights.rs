@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use tombolo::raw::RawTable;
 use tombolo_redis::Refusal;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure};
@@ -12,6 +13,7 @@ use super::listening::Listens;
 use super::login::Login;
 use super::state::Session;
 use crate::resp::acl::{DEFAULT_USER, log};
+use crate::rights::{Rights, owner_of};
 
 impl Session {
     /// Authenticates the client as a user.
@@ -122,6 +124,20 @@ impl Session {
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
             Failure::NoPermission(denied.text(&self.login.name, spec))
+        })
+    }
+
+    /// Returns the client's rights on stored records.
+    pub(crate) fn record_rights(&self) -> Rights<'_> {
+        Rights { user: &self.login.user, node: &self.shared.node, commands: self.shared.commands }
+    }
+
+    /// Checks the current command, which names a stored record, on the key that this belongs to.
+    pub(crate) fn authorize_record(&self, table: &RawTable, record: &[u8]) -> Result<(), Failure> {
+        let key = owner_of(table, record);
+        self.record_rights().permit(self.spec(), Some(table.name()), Some(&key)).map_err(|denied| {
+            self.log_refusal(denied.reason(), self.context(), &key, None);
+            Failure::NoPermission(denied.text(&self.login.name, self.spec()))
         })
     }
 

@@ -1,0 +1,59 @@
+//! Health, readiness, metrics and the status.
+
+use std::sync::Arc;
+
+use axum::extract::{Extension, State};
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+
+use super::response::{self, ApiError};
+use super::rights::Caller;
+use super::state::ApiState;
+use super::view::ReadyView;
+use super::{metrics, params};
+
+/// Answers the liveness probe. Any response proves liveness, because the node, RESP and HTTP share
+/// one thread.
+pub(super) async fn health() -> &'static str {
+    "alive\n"
+}
+
+/// The query of `/ready`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Demands {
+    /// Present if no table may be catching up. Its value means nothing.
+    #[serde(rename = "caught-up")]
+    caught_up: Option<String>,
+    /// Present if the node must be linked with a majority. Its value means nothing.
+    majority: Option<String>,
+}
+
+pub(super) async fn ready(
+    State(state): State<Arc<ApiState>>,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    let demands: Demands = params::query_of(&uri)?;
+    let mut missing = state.node.missing();
+    if demands.caught_up.is_some() {
+        let tables = state.node.catching_up();
+        missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));
+    }
+    missing.extend(demands.majority.and_then(|_| state.node.lacks_majority()));
+    // Load balancers judge by the status code alone.
+    let code = if missing.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok(response::json(code, &ReadyView { ready: missing.is_empty(), missing }))
+}
+
+pub(super) async fn metrics(State(state): State<Arc<ApiState>>) -> Response {
+    let applied = state.node.admin().apply_latencies();
+    let render = || metrics::render(&state.status(), &state.settings.activity, applied);
+    let text = state.scrapes.text(render).await;
+    // Prometheus takes the version of the text format from this header.
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+}
+
+pub(super) async fn status(Extension(caller): Extension<Caller>) -> Response {
+    response::ok(&caller.status())
+}
