@@ -142,6 +142,17 @@ fn a_node_beyond_its_limit_removes_more_than_the_budget_of_clients_holds() {
 }
 
 #[test]
+fn a_pop_through_a_full_follower_delivers_all_that_it_takes() {
+    let nodes = trio(&[]);
+    let mut client = connect(&nodes[1]);
+    let fill = "for i = 1, 100 do redis.call('rpush', 'k', ('v'):rep(1e4)) end";
+    (0..6).for_each(|_| drop(client.call(&["EVAL", fill, "0"]).unwrap()));
+    nodes.iter().for_each(|node| drop(node.call(&["CONFIG", "SET", "maxmemory", "1"])));
+    let popped = client.call(&["LPOP", "k", "600"]).unwrap();
+    assert!(matches!(popped, Reply::Array(all) if all.len() == 600));
+}
+
+#[test]
 fn a_script_is_killed_from_any_node_while_other_clients_are_served() {
     // The scripts would outlast the test.
     let nodes = trio(&["--ack-timeout", "10m"]);

@@ -167,8 +167,10 @@ impl<'e> Executor<'e> {
             }
         });
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
-            // A script frees the whole buffer of a reply, which may have twice its size.
-            overseer.end_removal((reply.len() - start) * if self.is_script { 2 } else { 1 });
+            // Only the reply of a lone command stays borrowed until it is sent. A script frees the
+            // whole buffer of a reply, which may have twice its size.
+            let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
+            overseer.end_removal(copies * (reply.len() - start));
         }
         if done.is_err() {
             reply.truncate(start);

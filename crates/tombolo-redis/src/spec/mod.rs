@@ -16,5 +16,5 @@ pub use row::{
     WHILE_JOINING, WRITE,
 };
 pub(crate) use row::{LEADER, row};
-pub(crate) use run::{Divide, Divided, Nothing, PORTION, Waits};
+pub(crate) use run::{Divided, Nothing, PORTION, Waits};
 pub use run::{Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};

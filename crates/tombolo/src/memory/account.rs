@@ -1,6 +1,7 @@
 //! Accounts of the memory that clients make a node hold.
 
 use super::limit::{Entry, Memory};
+use super::loan::Loan;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::{fmt, io};
@@ -13,6 +14,7 @@ use std::{fmt, io};
 pub struct Account {
     memory: Arc<Memory>,
     entry: Arc<Entry>,
+    loan: Option<Loan>,
 }
 
 impl fmt::Debug for Account {
@@ -24,12 +26,16 @@ impl fmt::Debug for Account {
 impl Account {
     /// Opens an account. `on_close` is called if the budget closes it, by any thread.
     pub(crate) fn open(memory: &Arc<Memory>, on_close: impl Fn() + Send + Sync + 'static) -> Self {
-        Account { memory: Arc::clone(memory), entry: memory.enter(Some(Box::new(on_close))) }
+        Account {
+            memory: Arc::clone(memory),
+            entry: memory.enter(Some(Box::new(on_close))),
+            loan: None,
+        }
     }
 
     /// Opens an account that is never closed, for what the clients of other nodes make this hold.
     pub(crate) fn of_peers(memory: &Arc<Memory>) -> Account {
-        Account { memory: Arc::clone(memory), entry: memory.enter(None) }
+        Account { memory: Arc::clone(memory), entry: memory.enter(None), loan: None }
     }
 
     /// Says that the client holds `bytes` bytes in all. That may close other accounts. While the
@@ -41,7 +47,7 @@ impl Account {
     /// over their budget and none holds more. The caller must free the memory then.
     #[inline]
     pub fn hold(&self, bytes: usize) -> io::Result<()> {
-        self.hold_and_promise(bytes, 0)
+        self.hold_and_promise(bytes.saturating_sub(self.loan.as_ref().map_or(0, Loan::bytes)), 0)
     }
 
     /// Does the same as [`Account::hold`], before work that cannot be interrupted. Returns false,
@@ -61,6 +67,13 @@ impl Account {
     pub(crate) fn hold_and_promise(&self, bytes: usize, promised: usize) -> io::Result<()> {
         self.memory.change(&self.entry, bytes, promised);
         if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+    }
+
+    /// Leaves `bytes` bytes out of every further [`Account::hold`]; 0 ends that. It is for memory
+    /// that cannot be refused any more, such as the answer to a write that is made. Removals can
+    /// borrow that much less meanwhile.
+    pub fn set_borrowed(&mut self, bytes: usize) {
+        self.loan = (bytes > 0).then(|| Loan::new(&self.memory, bytes));
     }
 
     /// Returns true if the budget has closed the account.
@@ -111,12 +124,13 @@ mod tests {
     #[test]
     fn only_memory_that_the_system_grants_is_lent() {
         let (memory, []) = accounts(8_000 * MIB);
-        assert!(!memory.lend(1));
+        let [mut one, mut other] = [0, 0].map(|bytes| Loan::new(&memory, bytes));
+        assert!(!one.raise_to(1));
         memory.set_granted(11_200 * MIB as u64);
-        assert!(memory.lend(1_000 * MIB));
-        assert!(!memory.lend(1_000 * MIB));
-        memory.repay(1_000 * MIB);
-        assert!(memory.lend(1_500 * MIB));
+        assert!(one.raise_to(1_000 * MIB));
+        assert!(!other.raise_to(1_000 * MIB));
+        drop(one);
+        assert!(other.raise_to(1_500 * MIB));
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(crate) struct Memory {
     /// Bytes that the system grants to the process; 0 if that is unknown.
     granted: AtomicUsize,
     /// Bytes that removals have borrowed beyond the limit.
-    lent: AtomicUsize,
+    pub(super) lent: AtomicUsize,
     /// The highest `claimed` or `lent` since the last measurement.
     peak: AtomicUsize,
     /// Number of accounts that are closed, and not dropped yet.
@@ -146,21 +146,18 @@ impl Memory {
         self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);
     }
 
-    /// Lends `bytes` bytes that neither the data nor the clients can claim. Returns false if the
-    /// process has too few of them.
-    pub(crate) fn lend(&self, bytes: usize) -> bool {
+    /// Returns the bytes that may be lent in all. Neither the data nor the clients can claim them.
+    pub(super) fn lendable(&self) -> usize {
         let limit = self.limit.load(Relaxed).max(self.used()) as usize;
         let usual = limit.saturating_add(self.reserved_for_clients());
         // The code and the gaps in the heaps need some of the memory too.
         let spare = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
         // Other programs may share the machine.
-        let most = spare.min(limit.max(LEAST_FOR_LOANS));
-        let add = |lent: usize| lent.checked_add(bytes).filter(|lent| *lent <= most);
-        self.lent.fetch_update(Relaxed, Relaxed, add).is_ok()
+        spare.min(limit.max(LEAST_FOR_LOANS))
     }
 
     /// Takes back bytes that were lent.
-    pub(crate) fn repay(&self, bytes: usize) {
+    pub(super) fn repay(&self, bytes: usize) {
         self.peak.fetch_max(self.lent.fetch_sub(bytes, Relaxed), Relaxed);
     }
 }

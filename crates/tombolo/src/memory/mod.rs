@@ -6,6 +6,8 @@
 
 mod account;
 mod limit;
+mod loan;
 
 pub use account::Account;
 pub(crate) use limit::Memory;
+pub(crate) use loan::Loan;

@@ -1,7 +1,7 @@
 //! The overseer of a long transaction: it grants memory, and notes progress.
 
 use super::queue::Job;
-use crate::memory::{Account, Memory};
+use crate::memory::{Account, Loan, Memory};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -26,13 +26,12 @@ struct Oversight {
 }
 
 /// The part of a transaction's memory that serves to remove data, in bytes.
-#[derive(Default)]
 struct Removals {
     /// Memory of the removals that have ended.
     ended: usize,
     /// Memory of the transaction when the running removal began.
     began_with: Option<usize>,
-    borrowed: usize,
+    loan: Loan,
 }
 
 impl Removals {
@@ -49,7 +48,7 @@ pub(crate) fn overseen(memory: &Arc<Memory>, job: Option<&Arc<Job>>) -> Meter {
         account: Account::open(memory, || ()),
         before: allocated_by_thread(),
         most: 0.into(),
-        removals: Mutex::default(),
+        removals: Mutex::new(Removals { ended: 0, began_with: None, loan: Loan::new(memory, 0) }),
         job: job.cloned(),
     })))
 }
@@ -68,18 +67,10 @@ impl Oversight {
         let of_ahead = removals.began_with.map_or(0, |_| ahead);
         // The commit takes as much again.
         let needed = of_held.saturating_add(of_ahead).saturating_mul(2);
-        let missing = needed.saturating_sub(removals.borrowed);
-        if missing > 0 && !self.memory.lend(missing) {
+        if !removals.loan.raise_to(needed) {
             return (held, ahead);
         }
-        removals.borrowed += missing;
         (held - of_held, ahead - of_ahead)
-    }
-}
-
-impl Drop for Oversight {
-    fn drop(&mut self) {
-        self.memory.repay(self.removals.get_mut().borrowed);
     }
 }
 

@@ -65,6 +65,7 @@ impl Connection {
         counters.sent_bytes.fetch_add(self.reply.len() as u64, Ordering::Relaxed);
         // The buffer doubles as it grows, so a normal batch can leave it at twice the limit.
         self.reply.sent(2 * REPLY_LIMIT);
+        self.session.end_loan();
         self.hold()
     }
 
@@ -83,7 +84,12 @@ impl Connection {
             writable if writable.is_ready() || !reads => writable.map_ok(|()| None),
             _ => poll_receive(stream, read_buffer, &shared.counters, context).map_ok(Some),
         });
+        let due = session.loan_due;
         let received = tokio::select! {
+            () = sleep_until(due.unwrap_or(deadline)), if due.is_some() => {
+                session.end_loan();
+                Ok(None)
+            }
             received = ready => received,
             () = sleep_until(deaf_at), if !is_deaf => return Ok(()),
             () = sleep_until(deadline) => Err(io::Error::other("the client reads no replies")),

@@ -96,7 +96,11 @@ pub(super) async fn call_leader(
         Err(_) => None,
     };
     session.writes.settled(table, receipt);
-    answer.map(|(_, answer)| answer)
+    let (_, answer) = answer?;
+    if receipt.is_some() {
+        session.borrow_for_answer(answer.len());
+    }
+    Ok(answer)
 }
 
 /// Executes a call that only reads, within the short allowance, on this thread.

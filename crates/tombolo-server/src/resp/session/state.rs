@@ -1,10 +1,12 @@
 //! The session: who the client is, which table it has selected, and what it has begun.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tombolo::raw::{Account, RawTable};
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::spec::{Done, Spec};
+use tombolo_redis::spec::{Done, REMOVES, Spec};
 
 use super::barrier::Barrier;
 use super::listening::{Listening, Listens, check_channel};
@@ -27,6 +29,13 @@ use crate::resp::shared::Shared;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
 const IDLE: usize = 4_096;
+
+/// Size of an answer, in bytes, from which its memory is borrowed.
+const LARGE_ANSWER: usize = 256 << 10;
+/// Time that a client has to read what its pop has taken.
+const LOAN_OF_POP: Duration = Duration::from_secs(10);
+/// Time that a link has to free its copies of a write and its answer, which fill the budget too.
+const LOAN_OF_WRITE: Duration = Duration::from_millis(100);
 
 pub(crate) struct Session {
     pub(crate) shared: Arc<Shared>,
@@ -62,6 +71,8 @@ pub(crate) struct Session {
     pub(crate) barrier: Barrier,
     pub(crate) export: export::Request,
     account: Account,
+    /// Time until which the memory of the unsent reply is borrowed, if it is.
+    pub(crate) loan_due: Option<Instant>,
     /// Bytes of the connection's buffers, as of its last report.
     buffers: usize,
     /// The most bytes that the current command has held beside them.
@@ -99,6 +110,7 @@ impl Session {
             outbox: Outbox::default(),
             barrier: Barrier::default(),
             export: export::Request::default(),
+            loan_due: None,
             buffers: 0,
             of_command: 0,
             held: IDLE,
@@ -126,6 +138,22 @@ impl Session {
     pub(crate) fn hold(&mut self, bytes: usize) -> Done {
         self.of_command = self.of_command.max(bytes);
         self.hold_buffers(self.buffers)
+    }
+
+    /// Borrows the memory for an answer of `bytes` bytes, whose write is made. If the budget closed
+    /// the connection now, the elements that the write has removed would be lost.
+    pub(crate) fn borrow_for_answer(&mut self, bytes: usize) {
+        if bytes > LARGE_ANSWER {
+            let term = if self.spec().has(REMOVES) { LOAN_OF_POP } else { LOAN_OF_WRITE };
+            self.account.set_borrowed(2 * bytes);
+            self.loan_due = Some(Instant::now() + term);
+        }
+    }
+
+    /// Makes all memory of the connection count for the budget again.
+    pub(crate) fn end_loan(&mut self) {
+        self.account.set_borrowed(0);
+        self.loan_due = None;
     }
 
     /// Gives back what the command has held.
