@@ -33,7 +33,8 @@ impl Dns {
     }
 
     fn services(&self) -> io::Result<Vec<String>> {
-        let services = Handle::current().block_on(srv::lookup(self.name.trim_end_matches('.')))?;
+        let runtime = Handle::try_current().map_err(io::Error::other)?;
+        let services = runtime.block_on(srv::lookup(self.name.trim_end_matches('.')))?;
         Ok(services.into_iter().map(|(host, port)| format!("{host}:{port}")).collect())
     }
 

@@ -151,7 +151,8 @@ impl Discovery for Postgres {
     }
 
     fn nodes(&mut self) -> Result<Found, DiscoveryError> {
-        let asked = Handle::current().block_on(async { timeout(PATIENCE, self.ask()).await });
+        let runtime = Handle::try_current().map_err(|error| self.failure(&error.to_string()))?;
+        let asked = runtime.block_on(async { timeout(PATIENCE, self.ask()).await });
         asked.unwrap_or_else(|_| {
             Err(self.failure(&format!("no answer in {} s", PATIENCE.as_secs())))
         })

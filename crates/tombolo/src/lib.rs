@@ -27,6 +27,7 @@ mod snapshot;
 mod strict;
 mod swim;
 mod table;
+mod timer;
 mod topics;
 mod typed;
 mod watch;

@@ -8,6 +8,7 @@ use crate::model::debug_as;
 use crate::node::Node;
 use crate::shared::SharedTable;
 use crate::snapshot::{Content, Reader, content};
+use crate::timer;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tombolo_core::{Declaration, Dot, Incarnation, VersionVector};
@@ -203,7 +204,7 @@ impl Restore {
             if begun.elapsed() >= CONFIRMED_WITHIN {
                 return Err(RestoreError::Late { nodes });
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            timer::sleep(LOOK_AGAIN).await;
         }
     }
 }

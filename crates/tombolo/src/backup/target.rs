@@ -7,6 +7,7 @@ use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::snapshot::content;
 use crate::table::RawTable;
+use crate::timer;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 use tombolo_data::Value;
@@ -129,7 +130,7 @@ impl Target {
             if begun.elapsed() >= CAUGHT_UP_WITHIN {
                 return Err(self.failure(WriteError::NotReady));
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            timer::sleep(Duration::from_millis(10)).await;
         }
         table.barrier(WAIT).await.map_err(|error| self.failure(error))
     }

@@ -11,6 +11,7 @@ use crate::model::receipt::Ack;
 use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::swim::detector::Detector;
+use crate::timer;
 use launch::own_thread;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -557,13 +558,10 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// [`StartError`] if the node cannot start. Nothing is left running.
-    ///
-    /// # Panics
-    ///
-    /// Panics if called outside a Tokio runtime.
     pub async fn start(self) -> Result<Node, StartError> {
+        timer::start().map_err(StartError::Thread)?;
         let (runtime, thread) = if self.on_current_runtime {
-            (tokio::runtime::Handle::current(), None)
+            (tokio::runtime::Handle::try_current().or(Err(StartError::NoRuntime))?, None)
         } else {
             let (handle, stop) = own_thread().map_err(StartError::Thread)?;
             (handle, Some(stop))
@@ -573,7 +571,7 @@ impl NodeBuilder {
             // Until the known addresses were tried, the node may learn that its name is taken, and
             // stop.
             while !node.engine().node.lock().has_started() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                timer::sleep(Duration::from_millis(5)).await;
             }
         };
         tokio::select! {

@@ -4,11 +4,12 @@ use super::place::Place;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
+use crate::timer::{sleep, timeout_at};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 
 /// Shortest and longest pause between two attempts to get a lock.

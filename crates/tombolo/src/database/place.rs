@@ -5,10 +5,11 @@ use crate::model::coding::KeyForm;
 use crate::model::error::{ReadError, WriteError};
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
+use crate::timer::{sleep, timeout};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
 };

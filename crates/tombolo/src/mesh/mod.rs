@@ -14,6 +14,7 @@ pub(crate) mod security;
 mod slowest;
 pub(crate) mod throttle;
 
+use crate::timer;
 use arc_swap::ArcSwap;
 use batching::Batching;
 use excuse::Excuse;
@@ -182,7 +183,7 @@ impl Mesh {
             self.flush();
             if crowded() {
                 // After a timeout the writer goes on anyway: a sync makes up for dropped ops.
-                let _ = tokio::time::timeout(PACE, drained).await;
+                let _ = timer::timeout(PACE, drained).await;
             }
         }
     }

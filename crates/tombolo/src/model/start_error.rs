@@ -51,6 +51,10 @@ pub enum StartError {
     /// The node's thread or its runtime could not be created.
     #[error("cannot start the node's thread: {0}")]
     Thread(io::Error),
+    /// The node was to run [on the current runtime](crate::NodeBuilder::on_current_runtime), and
+    /// there is none.
+    #[error("there is no Tokio runtime; start the node in one, or without on_current_runtime")]
+    NoRuntime,
     /// The directory for snapshots cannot be used. Repair it, or choose another.
     #[error("cannot keep snapshots in {}: {error}", dir.display())]
     Snapshots {

@@ -7,6 +7,7 @@ use crate::model::receipt::Ack;
 use crate::node::Node;
 use crate::report::readiness;
 use crate::shared::acknowledged::{self};
+use crate::timer;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -126,7 +127,7 @@ impl Node {
         engine.mesh.flush();
         for link in links.iter() {
             let left = timeout.saturating_sub(called.elapsed());
-            let answered = tokio::time::timeout(left, answered(link, begun)).await;
+            let answered = timer::timeout(left, answered(link, begun)).await;
             if answered.is_err() {
                 missing.insert(link.peer.name.clone());
             }
@@ -220,7 +221,7 @@ impl Node {
             if begun.elapsed() >= timeout {
                 return Err(NotReady { missing });
             }
-            tokio::time::sleep(LOOK).await;
+            timer::sleep(LOOK).await;
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::model::receipt::Ack;
 use crate::report;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
+use crate::timer;
 use crate::typed::{Bag, Record, Records, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -448,9 +449,9 @@ impl Node {
         }
         engine.stop(StopReason::Left);
         // The runtime that owns the port may be blocked.
-        let _ = tokio::time::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
+        let _ = timer::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
         if let Some(snapshots) = &self.snapshots {
-            let _ = tokio::time::timeout(HAND_OVER, self.handle.strict.ended()).await;
+            let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
         }
     }
@@ -489,7 +490,7 @@ impl Node {
                 return true;
             }
             engine.mesh.flush();
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            timer::sleep(Duration::from_millis(5)).await;
         }
         false
     }

@@ -3,6 +3,7 @@
 use crate::engine::Engine;
 use crate::model::memory::mebibytes;
 use crate::report;
+use crate::timer;
 use std::time::{Duration, Instant};
 use tombolo_core::{TableId, Unready};
 use tombolo_status::{ProgressStatus, Reach};
@@ -33,7 +34,7 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
     };
     let mut since = Instant::now();
     loop {
-        tokio::time::sleep(LOOK).await;
+        timer::sleep(LOOK).await;
         let obstacles = engine.node.lock().obstacles(crate::clock::steady());
         match obstacles.iter().filter_map(limit).min() {
             None => since = Instant::now(),

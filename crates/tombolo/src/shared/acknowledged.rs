@@ -2,11 +2,12 @@
 
 use super::SharedTable;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::timer::sleep;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
 /// in each turn.

@@ -4,11 +4,12 @@ use super::state::{Job, Message, Strict, encode};
 use crate::mesh::link::Link;
 use crate::model::error::WriteError;
 use crate::shared::SharedTable;
+use crate::timer::{sleep, timeout};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tombolo_core::{Reply, RequestId};
 use tombolo_data::Call;
 

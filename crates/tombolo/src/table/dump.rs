@@ -5,6 +5,7 @@ use crate::codec::composite;
 use crate::engine::rounds::give_way;
 use crate::mesh::link::Link;
 use crate::table::{RawTable, Value};
+use crate::timer;
 use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -169,7 +170,7 @@ impl RawTable {
             self.engine().mesh.flush_data(link);
         });
         tokio::select! {
-            answered = tokio::time::timeout(timeout, asking) => match answered {
+            answered = timer::timeout(timeout, asking) => match answered {
                 // A late answer can arrive before the coarse timer fires, so check the elapsed
                 // time.
                 Ok(Some(part)) if begun.elapsed() < timeout => Ok(part.page),

@@ -3,6 +3,7 @@
 use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
+use crate::timer;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +124,7 @@ impl KeyWatch {
             return self.arrival().await;
         }
         let pause = self.pause;
-        if tokio::time::timeout(pause, self.arrival()).await.is_err() {
+        if timer::timeout(pause, self.arrival()).await.is_err() {
             self.pause = LONGEST_PAUSE.min(2 * pause);
         }
     }

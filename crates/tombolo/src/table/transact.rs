@@ -8,6 +8,7 @@ use crate::shared::SharedTable;
 use crate::shared::fragment::Fragments;
 use crate::table::RawTable;
 use crate::table::key_watch::KeyWatch;
+use crate::timer;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -238,7 +239,7 @@ impl RawTable {
             answered => return Ok(Some((answered?.0, result?))),
         }
         // Give the conflicting write time to reach this node.
-        tokio::time::sleep(Duration::from_millis(1)).await;
+        timer::sleep(Duration::from_millis(1)).await;
         if begun.elapsed() >= timeout.min(LONGEST) {
             return Err(WriteError::from(Refused::Contended).into());
         }

@@ -2,6 +2,7 @@
 
 use super::{Inbox, Published, SubscribeError, Topics};
 use crate::model::debug_as;
+use crate::timer;
 use futures_core::Stream;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -115,7 +116,7 @@ impl Subscriber {
             }
         };
         // Ignore a timeout: a slow peer learns of the subscriptions later.
-        let _ = tokio::time::timeout(SETTLING, answered).await;
+        let _ = timer::timeout(SETTLING, answered).await;
     }
 
     /// Returns the next message, or `None` at the end. Dropping the future loses no message.

@@ -7,11 +7,12 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
+use crate::timer::timeout;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tombolo_data::Expiry;
 use tombolo_store::Spot;
 

@@ -2,13 +2,13 @@
 
 use super::WatchEvent;
 
+use crate::timer::sleep;
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
 use std::time::{Duration, SystemTime};
-use tokio::runtime::Handle;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep};
 
 /// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);
@@ -22,9 +22,7 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    pub(super) fn new(runtime: &Handle) -> Deadlines {
-        // The program may poll the watch without a runtime of its own.
-        let _inside = runtime.enter();
+    pub(super) fn new() -> Deadlines {
         let timer = Box::pin(sleep(LONGEST));
         Deadlines { by_key: HashMap::new(), by_time: BTreeSet::new(), timer }
     }

@@ -39,7 +39,6 @@ pub struct Watch {
     /// Changes to emit after the events in `told`, each with the index of its fragment.
     changes: VecDeque<(usize, Arc<KeyChange>)>,
     deadlines: Option<Deadlines>,
-    runtime: tokio::runtime::Handle,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
@@ -105,7 +104,6 @@ impl Watch {
             content: None,
             changes: VecDeque::new(),
             deadlines: None,
-            runtime: engine.runtime.clone(),
             ended: Box::pin(raw.shared.running.clone().cancelled_owned()),
         };
         match start {
@@ -122,7 +120,7 @@ impl Watch {
     /// copy of each one that has an expiry.
     #[must_use]
     pub fn with_prompt_expiry(mut self) -> Watch {
-        self.deadlines.get_or_insert_with(|| Deadlines::new(&self.runtime));
+        self.deadlines.get_or_insert_with(Deadlines::new);
         self
     }
 
