@@ -23,6 +23,7 @@ mod patience;
 mod report;
 mod shared;
 mod snapshot;
+mod strays;
 #[cfg_attr(not(feature = "strict"), path = "strict/absent.rs")]
 mod strict;
 mod swim;

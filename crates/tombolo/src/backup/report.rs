@@ -62,6 +62,10 @@ pub enum RestoreError {
         /// Reason why the write failed.
         error: Box<WriteError>,
     },
+    /// An earlier call of [`feed`](super::Restore::feed) failed or was dropped. No key was deleted.
+    /// One large collection may hold only some of its saved members.
+    #[error("the restore was interrupted, and is done only in part; run it again")]
+    Interrupted,
     /// Everything is restored on this node, but nodes that were up have not confirmed it in time.
     #[error(
         "everything was written, but {} did not confirm it in time; keep this node running, and \

@@ -48,6 +48,8 @@ pub struct Restore {
     targets: Vec<Option<Target>>,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
+    /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
+    is_feeding: bool,
 }
 
 debug_as!(Restore, restore, options: restore.options);
@@ -58,13 +60,17 @@ impl Restore {
     ///
     /// # Errors
     ///
-    /// [`RestoreError`]. Do not use the restore after an error.
+    /// [`RestoreError`]. All later calls fail then.
     pub async fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+        if std::mem::replace(&mut self.is_feeding, true) {
+            return Err(RestoreError::Interrupted);
+        }
         self.reader.push(bytes);
         while let Some(block) = self.reader.next()? {
             self.take_in(&block).await?;
             give_way().await;
         }
+        self.is_feeding = false;
         Ok(())
     }
 
@@ -80,6 +86,9 @@ impl Restore {
     ///
     /// [`RestoreError`]; [`RestoreError::Damage`] if the file was cut off.
     pub async fn finish(mut self) -> Result<Restored, RestoreError> {
+        if self.is_feeding {
+            return Err(RestoreError::Interrupted);
+        }
         self.reader.end()?;
         let header = self.header.take().ok_or_else(|| content("it has no header"))?;
         let mut targets: Vec<Target> = self.targets.drain(..).flatten().collect();
@@ -222,6 +231,7 @@ impl Node {
             options,
             reader: Reader::new(Content::Backup),
             header: None,
+            is_feeding: false,
             targets: Vec::new(),
             up: self.engine().mesh.links().iter().map(|link| link.peer.name.clone()).collect(),
         }

@@ -13,7 +13,7 @@ handle! {
     /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
     ///
     /// The leader makes every pop, so within an island one caller gets each element. An element is
-    /// gone once it is popped, also if the future is dropped meanwhile or the process ends. Where
+    /// gone once it is popped, also if the process ends or the leader's answer is lost. Where
     /// that matters, [move](List::wait_move_front_to) it to a list of the worker, and
     /// [remove](List::remove) it there when the work is done.
     ///
@@ -81,13 +81,13 @@ impl<T: DeserializeOwned> List<T> {
     /// Removes the first element and returns it. `None` if the list is empty.
     #[doc(alias = "lpop")]
     pub async fn pop_front(&self) -> Result<Option<T>, WriteError> {
-        self.take(&[self.place.op(Edit::Pop(End::Left))]).await
+        self.pop(End::Left).await
     }
 
     /// Removes the last element and returns it. `None` if the list is empty.
     #[doc(alias = "rpop")]
     pub async fn pop_back(&self) -> Result<Option<T>, WriteError> {
-        self.take(&[self.place.op(Edit::Pop(End::Right))]).await
+        self.pop(End::Right).await
     }
 
     /// Moves the first element to the back of `other` in one step, and returns it.
@@ -100,7 +100,8 @@ impl<T: DeserializeOwned> List<T> {
         assert_eq!(self.place.raw.name(), other.place.raw.name(), "a move stays in one database");
         let moving = self.place.op(Edit::MoveTo(other.place.key[..].into()));
         let ops: Vec<AtomicOp> = [moving].into_iter().chain(other.place.expiring()).collect();
-        self.take(&ops).await
+        let Place { raw, ack, timeout, .. } = &self.place;
+        self.element(raw.first_result(&ops, *ack, *timeout).await?)
     }
 
     /// Does the same as [`List::pop_front`], but waits for an element, from any node, for at most
@@ -123,15 +124,18 @@ impl<T: DeserializeOwned> List<T> {
         self.wait(limit, || self.move_front_to(other)).await
     }
 
-    async fn take(&self, ops: &[AtomicOp]) -> Result<Option<T>, WriteError> {
+    async fn pop(&self, end: End) -> Result<Option<T>, WriteError> {
         let Place { raw, ack, timeout, .. } = &self.place;
-        let mut results = Vec::new();
-        match raw.operate_into(&mut results, ops, Order::Leader, *ack, *timeout).await {
-            Ok(_) | Err(WriteError::Timeout(_)) => {}
-            Err(error) => return Err(error),
-        }
-        let Some(AtomicResult::Done(Some(bytes))) = results.first() else { return Ok(None) };
-        self.place.decode(bytes).map(Some).map_err(WriteError::Popped)
+        let pop = self.place.op(Edit::Pop(end));
+        self.element(match raw.inherit(&pop).await {
+            None => raw.take([pop].into(), *ack, *timeout).await?,
+            inherited => AtomicResult::Done(inherited),
+        })
+    }
+
+    fn element(&self, result: AtomicResult) -> Result<Option<T>, WriteError> {
+        let AtomicResult::Done(Some(bytes)) = result else { return Ok(None) };
+        self.place.decode(&bytes).map(Some).map_err(WriteError::Popped)
     }
 
     async fn wait<F>(

@@ -147,7 +147,7 @@ impl Place {
                 ended => return ended,
             }
             let left = limit.saturating_sub(begun.elapsed());
-            // Only the wait has a limit: an attempt that was cut short could lose its element.
+            // Only the wait has a limit: a move that was cut short would not name its element.
             if left.is_zero() || timeout(left, watch.next_attempt(is_here())).await.is_err() {
                 return Ok(None);
             }

@@ -117,7 +117,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Gives `consumer` up to `count` entries that the group has not delivered yet. They are
-    /// pending from then on, also if the future is dropped or the call fails meanwhile.
+    /// pending from then on, also if the call fails meanwhile.
     #[doc(alias = "xreadgroup")]
     pub async fn deliver(
         &self,
@@ -125,7 +125,8 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
         consumer: &str,
         count: usize,
     ) -> Result<Entries<K, V>, WriteError> {
-        self.entries(Edit::Deliver { group: group.into(), consumer: consumer.into(), count }).await
+        let deliver = Edit::Deliver { group: group.into(), consumer: consumer.into(), count };
+        self.entries(group, consumer, deliver).await
     }
 
     /// Does the same as [`Stream::deliver`], and waits as
@@ -156,7 +157,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
         idle: Duration,
     ) -> Result<Entries<K, V>, WriteError> {
         let claim = Edit::Claim { group: group.into(), consumer: consumer.into(), count, idle };
-        self.entries(claim).await
+        self.entries(group, consumer, claim).await
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.
@@ -185,8 +186,29 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
         result_of(raw.operate(&ops, Order::Leader, *ack, *timeout).await?.1.into_iter().next())
     }
 
-    async fn entries(&self, edit: Edit) -> Result<Entries<K, V>, WriteError> {
-        let entries: Vec<(StreamId, Vec<Vec<u8>>)> = self.change(edit).await?;
+    /// Makes a change that gives entries to a consumer.
+    async fn entries(
+        &self,
+        group: &str,
+        consumer: &str,
+        edit: Edit,
+    ) -> Result<Entries<K, V>, WriteError> {
+        let Place { raw, ack, timeout, .. } = &self.place;
+        let op = self.place.op(edit);
+        let mut entries: Vec<(StreamId, Vec<Vec<u8>>)> = Vec::new();
+        while entries.is_empty()
+            && let Some(inherited) = raw.inherit(&op).await
+        {
+            entries = result_of(Some(AtomicResult::Done(Some(inherited))))?;
+            // Another consumer may have claimed some meanwhile.
+            let stream = raw.look(|at| at.stream(&op.key))?;
+            let holder = |id| Some(stream.group(group.as_bytes())?.pending_at(id)?.consumer);
+            entries.retain(|(id, _)| holder(*id) == Some(consumer.as_bytes()));
+        }
+        if entries.is_empty() {
+            let ops = [op].into_iter().chain(self.place.expiring()).collect();
+            entries = result_of(Some(raw.take(ops, *ack, *timeout).await?))?;
+        }
         let decode =
             |(id, words): &(_, Vec<Vec<u8>>)| (*id, self.decode(words.iter().map(|it| &it[..])));
         Ok(entries.iter().map(decode).collect())

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod health;
+mod leaving;
 mod majority;
 mod only_copy;
 #[cfg(test)]
@@ -16,12 +17,11 @@ use crate::engine::Engine;
 use crate::handle::Handle;
 use crate::memory::Account;
 use crate::model::debug_as;
-use crate::model::error::{StopReason, WriteError};
+use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::report;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
-use crate::timer;
 use crate::typed::{Bag, Record, Records, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,12 +32,6 @@ use tombolo_core::{
 };
 use tombolo_data::Transaction;
 use tombolo_status::{MemoryStatus, Status};
-
-/// Time that a leaving node spends at most on handing over writes that no other node has.
-const HAND_OVER: Duration = Duration::from_secs(15);
-
-/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
-const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// A member of a cluster, running in this process.
 ///
@@ -421,85 +415,6 @@ impl Node {
     /// is called, by any thread, if the account is closed; it must make the client free its memory.
     pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
         Account::open(&self.engine().memory, on_close)
-    }
-
-    /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that
-    /// they do not count it as down. Answers the requests that are on their way to it. Then stops
-    /// the node, frees its port, and writes a last snapshot of each table if snapshots are enabled.
-    /// Another call does nothing.
-    ///
-    /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
-    /// That can happen right after a split.
-    #[doc(alias = "shutdown")]
-    #[doc(alias = "close")]
-    pub async fn leave(&self) {
-        let engine = self.engine();
-        if engine.running.is_cancelled() {
-            return;
-        }
-        self.handle.strict.hand_over().await;
-        self.hand_over().await;
-        let linked = engine.mesh.links();
-        engine.with_swim(|swim| swim.leave());
-        engine.say_goodbye();
-        // A request that this node took along would be uncertain.
-        self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
-        if self.snapshots.is_none() {
-            only_copy::report(engine, linked.iter().map(|link| &link.peer));
-        }
-        engine.stop(StopReason::Left);
-        // The runtime that owns the port may be blocked.
-        let _ = timer::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
-        if let Some(snapshots) = &self.snapshots {
-            let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
-            snapshots.finish(engine).await;
-        }
-    }
-
-    /// Waits, for a limited time, until the peers have all of this node's writes.
-    async fn hand_over(&self) {
-        let engine = self.engine();
-        let mut unshared = engine.node.lock().unshared();
-        let mut is_alone_with_writes = || {
-            engine.node.lock().drop_shared(&mut unshared);
-            !unshared.is_empty()
-        };
-        let is_ahead = || engine.registry.all().iter().any(|table| table.is_ahead());
-        self.flush_while(CATCH_UP, || is_alone_with_writes() || is_ahead()).await;
-        if !is_alone_with_writes() {
-            return;
-        }
-        tracing::info!("passing on writes that no other node has");
-        if let Some(snapshots) = &self.snapshots {
-            // Save first: a supervisor may kill the process before the peers have all writes.
-            snapshots.save(engine).await;
-        }
-        if self.flush_while(HAND_OVER, is_alone_with_writes).await {
-            tracing::warn!("this node leaves with writes that no other node has");
-        }
-    }
-
-    /// Flushes the queues to the peers while `lasts` returns true, for at most `limit`. Returns
-    /// true if the limit was reached.
-    async fn flush_while(&self, limit: Duration, mut lasts: impl FnMut() -> bool) -> bool {
-        let engine = self.engine();
-        let begun = tokio::time::Instant::now();
-        // A stopped node has no links left to flush.
-        while !engine.running.is_cancelled() && lasts() {
-            if begun.elapsed() >= limit {
-                return true;
-            }
-            engine.mesh.flush();
-            timer::sleep(Duration::from_millis(5)).await;
-        }
-        false
-    }
-
-    /// Waits until the node has stopped, and returns the reason.
-    pub async fn stopped(&self) -> StopReason {
-        let mut stopped = self.engine().stopped.subscribe();
-        let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        reason.unwrap_or(StopReason::Left)
     }
 }
 

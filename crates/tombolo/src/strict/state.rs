@@ -138,9 +138,7 @@ impl Strict {
 
     /// Makes another node lead, if this one does.
     pub(crate) async fn hand_over(&self) {
-        let group = Arc::clone(&self.group);
-        // The task fails only if the node's runtime has ended.
-        let _ = self.engine.runtime.spawn(async move { group.hand_over().await }).await;
+        self.group.hand_over().await;
     }
 
     /// Waits until the files are closed, after the end of the node.

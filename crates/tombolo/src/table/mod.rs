@@ -13,6 +13,7 @@ pub(crate) mod key_watch;
 mod merged;
 pub(crate) mod ordered;
 pub(crate) mod pause;
+pub(crate) mod taking;
 mod text;
 pub(crate) mod transact;
 

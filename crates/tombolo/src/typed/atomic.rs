@@ -219,15 +219,28 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let mut taken = None;
-        let take = |held| {
-            taken = held;
-            None
-        };
-        match self.change(self.codec.key::<K, _>(key)?, take, false).await {
-            Ok((_, is_removed)) => Ok(taken.filter(|_| is_removed)),
-            Err(WriteError::Timeout(_)) => Ok(taken),
-            Err(error) => Err(error),
+        let key = self.codec.key::<K, _>(key)?;
+        let delete = AtomicOp::new(&key[..], Edit::Delete);
+        // A value that was written meanwhile has replaced the inherited one.
+        if let Some(value) = self.raw.inherit(&delete).await
+            && self.raw.read(&key, |record| record.is_none())
+        {
+            return Ok(self.decoded(&key, Some(&value))?);
+        }
+        let begun = Instant::now();
+        let mut holds = self.presumed(&key).await?;
+        loop {
+            let value = self.decoded(&key, holds.as_deref())?;
+            let expect = holds.map_or(Expect::Absent, Expect::Value);
+            let op = AtomicOp { expect, ..delete.clone() };
+            let left = self.timeout.saturating_sub(begun.elapsed());
+            match self.raw.take([op].into(), self.ack, left).await? {
+                AtomicResult::Done(taken) => return Ok(taken.and(value)),
+                AtomicResult::Unmet(now) => holds = now,
+            }
+            if begun.elapsed() >= self.timeout {
+                return Err(Refused::Contended.into());
+            }
         }
     }
 
@@ -264,14 +277,7 @@ where
         lazy: bool,
     ) -> Result<(Option<V>, bool), WriteError> {
         let begun = Instant::now();
-        // Start from the local value. If that is outdated, the leader returns the current value.
-        let mut holds: Option<Box<[u8]>> =
-            self.raw.read(&key, |record| record.map(|record| record.value.into()));
-        if self.raw.is_strict() && self.decoded(&key, holds.as_deref()).is_err() {
-            // Only the leader can tell if the key still holds that value.
-            self.latest().await?;
-            holds = self.raw.read(&key, |record| record.map(|record| record.value.into()));
-        }
+        let mut holds = self.presumed(&key).await?;
         loop {
             let new = change(self.decoded(&key, holds.as_deref())?);
             let edit = self.edit(new.as_ref(), Expiry::Keep)?;
@@ -304,6 +310,16 @@ where
                 return Err(Refused::Contended.into());
             }
         }
+    }
+
+    /// Returns the value to start from. If that is outdated, the leader returns the current one.
+    async fn presumed(&self, key: &[u8]) -> Result<Option<Box<[u8]>>, WriteError> {
+        let local = || self.raw.read(key, |record| record.map(|record| Box::from(record.value)));
+        if self.raw.is_strict() && self.decoded(key, local().as_deref()).is_err() {
+            // Only the leader can tell if the key still holds that value.
+            self.latest().await?;
+        }
+        Ok(local())
     }
 
     /// Returns a write that the leader makes if the key is as expected. `done` gets the key.

@@ -1,0 +1,120 @@
+//! The end of a node.
+
+use super::{Node, only_copy};
+use crate::model::error::StopReason;
+use crate::table::taking::is_putting_back;
+use crate::timer;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Time that a leaving node spends at most on handing over writes that no other node has.
+const HAND_OVER: Duration = Duration::from_secs(15);
+
+/// Time that a leaving node waits at most for all peers to receive its writes, and to release it.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Leaves the cluster. Waits until the peers have this node's writes, and says goodbye, so that
+    /// they do not count it as down. Answers the requests that are on their way to it. Then stops
+    /// the node, frees its port, and writes a last snapshot of each table if snapshots are enabled.
+    /// Every call returns only when all that is done. A node that [had to stop](StopReason) does
+    /// none of it.
+    ///
+    /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
+    /// That can happen right after a split. Before that, it waits for at most 15 s until the values
+    /// of dropped pops are back.
+    #[doc(alias = "shutdown")]
+    #[doc(alias = "close")]
+    pub async fn leave(&self) {
+        let left = self.handle.left.get_or_init(|| {
+            let left = CancellationToken::new();
+            let done = left.clone().drop_guard();
+            let node = self.clone();
+            self.engine().runtime.spawn(async move {
+                node.depart().await;
+                drop((node, done));
+            });
+            left
+        });
+        left.cancelled().await;
+        // The task has not run if the program has ended the node's runtime.
+        self.engine().stop(StopReason::Left);
+    }
+
+    async fn depart(&self) {
+        let engine = self.engine();
+        if engine.running.is_cancelled() {
+            return;
+        }
+        if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
+            tracing::error!("this node leaves before the values of dropped calls are back");
+        }
+        self.handle.strict.hand_over().await;
+        self.hand_over().await;
+        let linked = engine.mesh.links();
+        engine.with_swim(|swim| swim.leave());
+        engine.say_goodbye();
+        // A request that this node took along would be uncertain.
+        self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
+        if self.snapshots.is_none() {
+            only_copy::report(engine, linked.iter().map(|link| &link.peer));
+        }
+        engine.stop(StopReason::Left);
+        // The runtime that owns the port may be blocked.
+        let _ = timer::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
+        if let Some(snapshots) = &self.snapshots {
+            let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
+            snapshots.finish(engine).await;
+        }
+    }
+
+    /// Waits, for a limited time, until the peers have all of this node's writes.
+    async fn hand_over(&self) {
+        let engine = self.engine();
+        let mut unshared = engine.node.lock().unshared();
+        let mut is_alone_with_writes = || {
+            engine.node.lock().drop_shared(&mut unshared);
+            !unshared.is_empty()
+        };
+        let is_ahead = || engine.registry.all().iter().any(|table| table.is_ahead());
+        self.flush_while(CATCH_UP, || is_alone_with_writes() || is_ahead()).await;
+        if !is_alone_with_writes() {
+            return;
+        }
+        tracing::info!("passing on writes that no other node has");
+        if let Some(snapshots) = &self.snapshots {
+            // Save first: a supervisor may kill the process before the peers have all writes.
+            snapshots.save(engine).await;
+        }
+        if self.flush_while(HAND_OVER, is_alone_with_writes).await {
+            tracing::warn!("this node leaves with writes that no other node has");
+        }
+    }
+
+    /// Flushes the queues to the peers while `lasts` returns true, for at most `limit`. Returns
+    /// true if the limit was reached.
+    async fn flush_while(&self, limit: Duration, mut lasts: impl FnMut() -> bool) -> bool {
+        let engine = self.engine();
+        let begun = tokio::time::Instant::now();
+        // A stopped node has no links left to flush.
+        while !engine.running.is_cancelled() && lasts() {
+            if begun.elapsed() >= limit {
+                return true;
+            }
+            engine.mesh.flush();
+            timer::sleep(Duration::from_millis(5)).await;
+        }
+        false
+    }
+
+    /// Waits until the node has stopped, and returns the reason. If the node [leaves](Node::leave),
+    /// that includes its last snapshots.
+    pub async fn stopped(&self) -> StopReason {
+        let mut stopped = self.engine().stopped.subscribe();
+        let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        if let Some(left) = self.handle.left.get() {
+            left.cancelled().await;
+        }
+        reason.unwrap_or(StopReason::Left)
+    }
+}

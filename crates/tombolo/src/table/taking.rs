@@ -1,0 +1,164 @@
+//! Operations that take something from a key, and must not lose it when their future is dropped.
+//!
+//! A request cannot be called back from the leader. So the node finishes the operation. Its result
+//! goes to a caller that asks for the same meanwhile, or else back into the table.
+
+use crate::model::error::WriteError;
+use crate::model::receipt::Ack;
+use crate::strays::{Stray, Strays, Taken};
+use crate::table::RawTable;
+use crate::timer;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+
+/// Time limit of one attempt to put a value back, and the pause before the next one.
+const ATTEMPT: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Time for which delivered entries of a stream wait for the next call of their consumer.
+const KEPT: Duration = Duration::from_secs(60);
+
+type Operation = Pin<Box<dyn Future<Output = Result<AtomicResult, WriteError>> + Send>>;
+
+/// An operation that the node finishes if this is dropped.
+struct UnderWay<'a> {
+    table: &'a RawTable,
+    ops: &'a [AtomicOp],
+    expires: Option<SystemTime>,
+    operation: Option<Operation>,
+}
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        let Some(operation) = self.operation.take() else { return };
+        let table = self.table.clone();
+        let strays = Arc::clone(&table.handle.strays);
+        let op = AtomicOp::new(&self.ops[0].key[..], self.ops[0].edit.clone());
+        let (stray, mut result) = strays.add(table.shared.id, op);
+        let expires = self.expires;
+        self.table.engine().spawn(async move {
+            match operation.await {
+                Ok(AtomicResult::Done(Some(bytes))) => *result = Some(Taken { bytes, expires }),
+                Err(error) if !error.is_undone() => table.report_loss(&stray, &error),
+                Ok(_) | Err(_) => stray.emptied.cancel(),
+            }
+            drop(result);
+            if is_undoable(&stray.op) {
+                table.put_back(&stray).await;
+            } else {
+                // The table would keep the node running.
+                drop(table);
+                let _ = timer::timeout(KEPT, stray.emptied.cancelled()).await;
+            }
+            strays.remove(&stray);
+        });
+    }
+}
+
+/// Returns false for the delivery of entries, which stay pending in their stream.
+fn is_undoable(op: &AtomicOp) -> bool {
+    matches!(op.edit, Edit::Pop(_) | Edit::Delete)
+}
+
+/// Returns true if values may still have to be put back.
+pub(crate) fn is_putting_back(strays: &Strays) -> bool {
+    strays.any(is_undoable)
+}
+
+impl RawTable {
+    /// Returns what this operation has taken for a future that was dropped, if that is not back.
+    pub(crate) async fn inherit(&self, op: &AtomicOp) -> Option<Box<[u8]>> {
+        Some(self.handle.strays.inherit(self.shared.id, op).await?.bytes)
+    }
+
+    /// Does the same as [`RawTable::first_result`], for a first operation that takes something from
+    /// its key and returns it. Call [`RawTable::inherit`] before.
+    pub(crate) async fn take(
+        &self,
+        ops: Arc<[AtomicOp]>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<AtomicResult, WriteError> {
+        let expires = self.look(|at| at.value(&ops[0].key, |value| value.expires()));
+        let table = self.clone();
+        let owned = Arc::clone(&ops);
+        let operation = Box::pin(async move { table.first_result(&owned, ack, timeout).await });
+        let mut under_way = UnderWay { table: self, ops: &ops, expires, operation: None };
+        let result = under_way.operation.insert(operation).await;
+        under_way.operation = None;
+        result
+    }
+
+    /// Has the leader execute operations. Returns the result of the first, even if a slow node has
+    /// not acknowledged them in time. An operation that expects a value has that as its result.
+    pub(crate) async fn first_result(
+        &self,
+        ops: &[AtomicOp],
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<AtomicResult, WriteError> {
+        let mut results = Vec::new();
+        let is_written =
+            match self.operate_into(&mut results, ops, Order::Leader, ack, timeout).await {
+                Ok(acked) => acked.receipt.is_some(),
+                Err(WriteError::Timeout(_)) => true,
+                Err(error) => return Err(error),
+            };
+        match (results.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
+            // Without a write, the clean-up after a node has spared the record.
+            (AtomicResult::Done(_), Expect::Value(value)) => {
+                Ok(AtomicResult::Done(is_written.then(|| value.clone())))
+            }
+            (result, _) => Ok(result),
+        }
+    }
+
+    /// Puts the value of a stray back, unless an heir comes first.
+    async fn put_back(&self, stray: &Stray) {
+        use WriteError::{MemoryFull, NoLeader, NoMajority, NotReady, Paused, Refused};
+        loop {
+            let mut held = stray.taken.lock().await;
+            let Some(taken) = held.take() else { return };
+            match self.undo_taking(&stray.op, &taken).await {
+                Ok(()) | Err(WriteError::Withdrawn) => return,
+                Err(MemoryFull | NoLeader | NoMajority(_) | NotReady | Paused | Refused(_)) => {}
+                // After an uncertain attempt, a second one could give an element to two callers.
+                Err(error) => return self.report_loss(stray, &error),
+            }
+            *held = Some(taken);
+            // An heir must get its turn: on a full node, only the workers can make room.
+            drop(held);
+            timer::sleep(PAUSE).await;
+        }
+    }
+
+    async fn undo_taking(&self, op: &AtomicOp, taken: &Taken) -> Result<(), WriteError> {
+        let when = |expect, edit| AtomicOp { expect, ..AtomicOp::new(&op.key[..], edit) };
+        let value = taken.bytes.clone();
+        let ops = match (&op.edit, taken.expires) {
+            (Edit::Pop(end), None) => vec![when(Expect::Anything, Edit::Push(*end, value))],
+            (Edit::Pop(end), Some(expires)) => {
+                let push = Edit::Push(*end, value);
+                let onto_rest = [when(Expect::Present, push.clone())];
+                let pushed = self.first_result(&onto_rest, Ack::Local, ATTEMPT).await?;
+                let left = self.time_until(expires);
+                if matches!(pushed, AtomicResult::Done(_)) || left.is_zero() {
+                    return Ok(());
+                }
+                // The expiry has gone with the last element.
+                let expire = Edit::Expire(Expiry::KeepOr(left));
+                vec![when(Expect::Anything, push), when(Expect::Anything, expire)]
+            }
+            // A value that was written meanwhile would have replaced this one.
+            (_, expires) => vec![when(Expect::Absent, Edit::Put { value, expiry: expires.into() })],
+        };
+        self.first_result(&ops, Ack::Local, ATTEMPT).await.map(drop)
+    }
+
+    fn report_loss(&self, stray: &Stray, error: &WriteError) {
+        let key = self.key_text(&stray.op.key);
+        tracing::error!(table = self.name(), key, %error, "a dropped call may have lost a value");
+    }
+}
