@@ -59,6 +59,8 @@ pub struct Replica<S> {
     expired: u64,
     /// Number of times that a sync has advanced `seen`.
     claims: u64,
+    /// Number of those times at which a write may never have been applied here.
+    skips: u64,
     /// True if records, their owners or `seen` changed.
     stirred: bool,
     delta: Delta,
@@ -84,6 +86,7 @@ impl<S: Store> Replica<S> {
             expiring: Expiring::default(),
             expired: 0,
             claims: 0,
+            skips: 0,
             stirred: false,
             delta: Delta::default(),
         }
@@ -192,9 +195,24 @@ impl<S: Store> Replica<S> {
     pub fn claim(&mut self, origin: Incarnation, seq: u64) {
         if seq > self.origins.seen(origin) {
             self.claims += 1;
+            self.skips += u64::from(!self.holds_unseen(origin, seq));
             self.basis.on_claim();
         }
         self.advance(origin, seq);
+    }
+
+    /// Returns true if all writes of `origin` between `seen` and `last` are known to be live.
+    fn holds_unseen(&self, origin: Incarnation, last: u64) -> bool {
+        /// Largest number of writes that one step looks up.
+        const MOST: u64 = 1 << 16;
+        let seen = self.origins.seen(origin);
+        last - seen <= MOST
+            && (seen + 1..=last).all(|seq| self.origins.is_live(Dot { origin, seq }))
+    }
+
+    /// Number of times that [`Replica::claim`] may have passed over a write that was never here.
+    pub fn skips(&self) -> u64 {
+        self.skips
     }
 
     /// Notes that the records reflect some of `writes`: of each origin, those up to the sequence

@@ -68,6 +68,11 @@ impl<S: Store> Table<S> {
         self.content.replica().claims()
     }
 
+    /// Number of times that a sync may have left out a write, because a later one had replaced it.
+    pub fn skips(&self) -> u64 {
+        self.content.replica().skips()
+    }
+
     /// The causal context: `seen`, live dots and dots removed ahead, by origin.
     pub fn origins(&self) -> &Origins {
         self.content.replica().origins()

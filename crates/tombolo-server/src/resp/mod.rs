@@ -145,6 +145,7 @@ async fn listen(
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut commands = 0;
+    let mut events = shared.node.events();
     let mut generation = shared.users.refresh();
     loop {
         tokio::select! {
@@ -160,6 +161,8 @@ async fn listen(
                     shared.enforce_rights(None);
                 }
             }
+            // Another node may have created a database.
+            Some(_) = events.next() => shared.notifier.refresh(),
             () = &mut keeping_policy => unreachable!("it never returns"),
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.

@@ -40,6 +40,7 @@ impl Shared {
         }
         open(&self.node, &name, self.settings.consistency, self.eviction_policy(), PATIENCE)
             .await
+            .inspect(|table| self.notifier.opened(table))
             .map_err(failure::of_create)
     }
 

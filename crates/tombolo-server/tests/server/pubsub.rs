@@ -1,6 +1,6 @@
 //! Channels over the Redis protocol, on one node and across nodes.
 
-use crate::support::{Server, has_only_strings, pair, server, until, whole};
+use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
 use serde_json::json;
 use tombolo_server::resp::Settings;
 
@@ -250,4 +250,45 @@ fn increments_that_are_taken_away_are_told_once() {
         client.ask("publish __keyspace@0__:k end", ":1|");
         assert_eq!(subscriber.reply()[2], "end");
     }
+}
+
+#[test]
+fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
+    let servers = pair();
+    let mut client = servers[0].connect();
+    client.ask("config set notify-keyspace-events KEA", "+OK|");
+    let subscriber = |command| {
+        let mut subscriber = servers[1].connect();
+        subscriber.call(command);
+        subscriber
+    };
+    let notified = ["subscribe __keyevent@0__:set", "psubscribe __keyspace@*:k"].map(subscriber);
+    let published = ["subscribe news", "psubscribe n*", "ssubscribe s"].map(subscriber);
+    let mut other = subscriber("psubscribe w*");
+    cut(&servers);
+    until("they are apart", || servers[0].node.topics().is_empty());
+    client.ask("publish news x", ":0|");
+    client.ask("spublish s x", ":0|");
+    // The sync brings no trace of this key.
+    client.ask("set k 1", "+OK|");
+    client.ask("del k", ":1|");
+    heal(&servers);
+    notified.into_iter().chain(published).for_each(|mut subscriber| subscriber.expect_end());
+    client.ask("publish weather rain", ":1|");
+    assert_eq!(other.reply()[3], "rain");
+}
+
+#[test]
+fn more_changes_than_a_table_keeps_end_its_subscribers_and_empty_the_caches() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events EA", "+OK|");
+    let mut subscriber = server.connect();
+    subscriber.call("subscribe __keyevent@0__:set");
+    let mut cache = server.connect();
+    ["hello 3", "client tracking on", "get a"].iter().for_each(|command| drop(cache.call(command)));
+    let value = vec![b'v'; 3 << 20];
+    client.command(&[b"MSET", b"a", &value, b"b", &value, b"c", &value]);
+    client.expect("+OK\r\n");
+    subscriber.expect_end();
+    cache.expect(">2\r\n$10\r\ninvalidate\r\n_\r\n");
 }

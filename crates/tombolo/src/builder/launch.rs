@@ -17,7 +17,7 @@ use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
-use crate::strict;
+use crate::{strict, timer};
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -30,9 +30,44 @@ use tombolo_core::{Limits, NodeId, Settings};
 use tombolo_discovery::{Discovery, Registration, Static};
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, OLDEST_PROTOCOL, Secret};
 
+/// Time that a start waits at most for the subscriptions of the other nodes.
+const SUBSCRIPTIONS: Duration = Duration::from_millis(500);
+
 impl NodeBuilder {
+    /// Starts the node. Returns once the addresses that are known at the start were tried, or after
+    /// 2 s. The node may not be ready then: see [`Node::wait_for_ready`]. If its name is still
+    /// taken, it tries again for 8 s, in case the other process has just ended.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError`] if the node cannot start. Nothing is left running.
+    pub async fn start(self) -> Result<Node, StartError> {
+        timer::start().map_err(StartError::Thread)?;
+        let (runtime, thread) = if self.on_current_runtime {
+            (tokio::runtime::Handle::try_current().or(Err(StartError::NoRuntime))?, None)
+        } else {
+            let (handle, stop) = own_thread().map_err(StartError::Thread)?;
+            (handle, Some(stop))
+        };
+        let node = self.launch(&runtime, thread).await?;
+        let started = async {
+            // Until the known addresses were tried, the node may learn that its name is taken, and
+            // stop.
+            while !node.engine().node.lock().has_started() {
+                timer::sleep(Duration::from_millis(5)).await;
+            }
+            // The first messages of the program must find their subscribers.
+            let _ = timer::timeout(SUBSCRIPTIONS, node.engine().topics.settled()).await;
+        };
+        tokio::select! {
+            () = started => {}
+            reason = node.stopped() => return Err(StartError::Stopped(reason)),
+        }
+        Ok(node)
+    }
+
     /// Creates the node and starts its tasks.
-    pub(super) async fn launch(
+    async fn launch(
         mut self,
         runtime: &tokio::runtime::Handle,
         thread: Option<oneshot::Sender<()>>,
@@ -227,6 +262,7 @@ fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, puls
     engine.spawn(driver::run_ticker(Arc::clone(engine), pulse));
     engine.spawn(driver::run_syncs(Arc::clone(engine)));
     engine.spawn(driver::run_upkeep(Arc::clone(engine)));
+    engine.spawn(Arc::clone(&engine.topics).run());
     engine.spawn(cleaning::run(Arc::clone(engine)));
     engine.spawn(memory::run(Arc::clone(engine)));
     engine.spawn(memory::report_uses(Arc::clone(engine)));
@@ -268,7 +304,7 @@ fn open_snapshots(
 }
 
 /// Starts a thread with its own runtime. The thread ends when the sender is used or dropped.
-pub(super) fn own_thread() -> io::Result<(tokio::runtime::Handle, oneshot::Sender<()>)> {
+fn own_thread() -> io::Result<(tokio::runtime::Handle, oneshot::Sender<()>)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
     let (stop, stopped) = oneshot::channel();

@@ -8,11 +8,10 @@ use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version
 use crate::codec::{Codec, decode_value};
 use crate::model::debug_as;
 use crate::model::receipt::Ack;
+#[cfg(feature = "tls")]
 use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::swim::detector::Detector;
-use crate::timer;
-use launch::own_thread;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
@@ -549,35 +548,5 @@ impl NodeBuilder {
     pub fn on_current_runtime(mut self) -> Self {
         self.on_current_runtime = true;
         self
-    }
-
-    /// Starts the node. Returns once the addresses that are known at the start were tried, or after
-    /// 1.5 s. The node may not be ready then: see [`Node::wait_for_ready`]. If its name is still
-    /// taken, it tries again for 8 s, in case the other process has just ended.
-    ///
-    /// # Errors
-    ///
-    /// [`StartError`] if the node cannot start. Nothing is left running.
-    pub async fn start(self) -> Result<Node, StartError> {
-        timer::start().map_err(StartError::Thread)?;
-        let (runtime, thread) = if self.on_current_runtime {
-            (tokio::runtime::Handle::try_current().or(Err(StartError::NoRuntime))?, None)
-        } else {
-            let (handle, stop) = own_thread().map_err(StartError::Thread)?;
-            (handle, Some(stop))
-        };
-        let node = self.launch(&runtime, thread).await?;
-        let started = async {
-            // Until the known addresses were tried, the node may learn that its name is taken, and
-            // stop.
-            while !node.engine().node.lock().has_started() {
-                timer::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        tokio::select! {
-            () = started => {}
-            reason = node.stopped() => return Err(StartError::Stopped(reason)),
-        }
-        Ok(node)
     }
 }

@@ -152,7 +152,7 @@ impl Engine {
     fn measure_memory(&self) {
         let links = self.mesh.links();
         let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
-        self.memory.look(queued as usize);
+        self.memory.look(queued as usize + self.topics.waiting());
     }
 
     pub(crate) fn memory_status(&self) -> MemoryStatus {

@@ -173,10 +173,11 @@ impl Engine {
         let (dials, addresses) = unbounded_channel();
         let Local { id, address, .. } = &parts.local;
         let swim = Swim::new(id, address, parts.detector.swim(), rand::random());
+        let topics = Topics::new(id.incarnation().0, &parts.common.mesh, &parts.common.memory);
         let engine = Engine {
             me: parts.local.id.clone(),
             local: parts.local,
-            topics: Arc::new(Topics::new(&parts.common.mesh, &parts.common.memory)),
+            topics: Arc::new(topics),
             mesh: parts.common.mesh,
             memory: parts.common.memory,
             caches: parts.common.caches,

@@ -9,6 +9,7 @@ use crate::mesh::link::{Link, ReadingEnd};
 use crate::mesh::packets::Packet;
 
 use crate::shared::SharedTable;
+use crate::topics::Dialect;
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -346,19 +347,15 @@ pub(crate) async fn run_topics(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    // The link was replaced before this task began.
-    let Some(peer) = engine.topics.peer(link) else { return LaneError::Closed };
+    let mut dialect = Dialect::Unknown;
     let on_frame = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
-        Frame::Published { topic, message } => {
-            engine.topics.publish_here(topic, message);
-            Ok(())
-        }
         Frame::Used { table, uses } => {
             engine.table(table).iter().for_each(|table| table.records.add_uses(&uses));
             Ok(())
         }
-        other if peer.on_frame(&other) => Ok(()),
-        _ => Err(LaneError::Unreadable("a frame of another lane".to_owned())),
+        other => engine.topics.on_frame(link, &mut dialect, &other).ok_or_else(|| {
+            LaneError::Unreadable("a frame of another lane, or a damaged envelope".to_owned())
+        }),
     };
     run_frames(engine, link, end, on_frame).await
 }
@@ -368,7 +365,7 @@ async fn run_frames(
     engine: &Engine,
     link: &Arc<Link>,
     end: ReadingEnd,
-    take_in: impl Fn(&[u8]) -> Result<(), LaneError>,
+    mut take_in: impl FnMut(&[u8]) -> Result<(), LaneError>,
 ) -> LaneError {
     let mut input = Input::new(end, Arc::clone(&engine.memory));
     loop {

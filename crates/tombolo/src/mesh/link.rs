@@ -420,10 +420,10 @@ impl Link {
         }
     }
 
-    /// Queues a packet with a published message. If the peer is too slow, the packet is dropped
+    /// Queues a packet on the topics lane. If the peer is too slow, the packet is dropped
     /// with all others that wait.
-    pub(crate) fn publish(&self, packet: &[u8]) {
-        self.topics.push_ops(&Packet::Copied(packet.into()), 1);
+    pub(crate) fn publish(&self, packet: Vec<u8>) {
+        self.topics.push_ops(&Packet::from(Cow::Owned(packet)), 1);
         if self.topics.waiting() > MUCH_PUBLISHED {
             self.flush_topics();
         }
@@ -434,7 +434,7 @@ impl Link {
             Flushed::Empty | Flushed::Busy => {}
             Flushed::Resumed => {
                 let peer = &self.peer.name;
-                tracing::warn!(peer, "the peer was too slow: published messages were dropped");
+                tracing::warn!(peer, "the peer was too slow: its queue of topics has overflowed");
             }
             Flushed::Failed => self.closed.cancel(),
         }

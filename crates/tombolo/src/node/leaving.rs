@@ -21,8 +21,8 @@ impl Node {
     /// none of it.
     ///
     /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
-    /// That can happen right after a split. Before that, it waits for at most 15 s until the values
-    /// of dropped pops are back.
+    /// That can happen right after a split. It also waits until the values of dropped pops are
+    /// back, and until its published messages have arrived, for at most 15 s each.
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
@@ -51,6 +51,9 @@ impl Node {
         }
         self.handle.strict.hand_over().await;
         self.hand_over().await;
+        if self.flush_while(HAND_OVER, || engine.topics.is_delivering()).await {
+            tracing::warn!("this node leaves before its published messages have arrived");
+        }
         let linked = engine.mesh.links();
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();

@@ -68,3 +68,23 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     node.leave().await;
     assert!(keeper.status().tables.contains_key("t"));
 }
+
+#[tokio::test]
+async fn a_node_that_returns_after_its_subscriptions_were_forgotten_cuts_its_subscribers_off() {
+    let patience = Duration::from_secs(30);
+    let here = start().await;
+    let there = Node::builder().name("m").listen("127.0.0.1:0".parse().unwrap());
+    let there = there.join([here.status().address]).start().await.unwrap();
+    there.wait_for_members(2, patience).await.unwrap();
+    let mut old = there.subscribe("news").await.unwrap();
+    here.admin().cut("m").unwrap();
+    here.engine().topics.forget(std::time::Instant::now() + 10 * patience);
+    assert_eq!(here.publish("news", "lost"), Ok(0));
+    here.admin().heal();
+    assert_eq!(tokio::time::timeout(patience, old.next()).await, Ok(None));
+    for (from, to) in [(&here, &there), (&there, &here)] {
+        let mut new = to.subscribe(to.name()).await.unwrap();
+        assert_eq!(from.publish(to.name(), "again"), Ok(1));
+        assert!(tokio::time::timeout(patience, new.next()).await.unwrap().is_some());
+    }
+}

@@ -9,12 +9,12 @@ use std::sync::Arc;
 const UNREAD: usize = 32 << 20;
 
 impl Node {
-    /// Publishes a message to the subscribers of a topic, on this node and on all that are linked
-    /// with it. Returns the number of these subscribers.
+    /// Publishes a message to the subscribers of a topic on all nodes in reach: those that are
+    /// linked with this one, directly or through others. Returns the number of these subscribers.
     ///
-    /// Delivery is best effort: a node that is not linked at this moment does not get the message
-    /// later, and neither does one that is behind by more than 8 MiB of messages. The messages of
-    /// one publisher arrive in their order.
+    /// The messages of one publisher arrive in their order. The call never waits: a [`Subscriber`]
+    /// whose node is behind by 32 MiB is not counted, and is cut off. [`Node::leave`] waits for the
+    /// messages that are on their way; they are lost if the process ends without it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -44,7 +44,13 @@ impl Node {
         self.engine().topics.publish_here(topic.as_ref(), message.as_ref())
     }
 
-    /// Subscribes to a topic, and waits until the linked nodes know of the subscription.
+    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
+    /// a caller of [`Node::publish_here`] that has left out messages.
+    pub fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
+        self.engine().topics.interrupt(prefix.as_ref());
+    }
+
+    /// Subscribes to a topic, and waits until the subscription is [settled](Subscriber::settled).
     ///
     /// # Errors
     ///
@@ -62,26 +68,27 @@ impl Node {
         Subscriber::new(&self.engine().topics, limit)
     }
 
-    /// Returns the number of subscribers to a topic by its name, on this node and on linked ones.
+    /// Returns the number of subscribers to a topic by its name, on all nodes in reach.
     pub fn subscribers(&self, topic: impl AsRef<[u8]>) -> usize {
         self.engine().topics.subscribers(topic.as_ref())
     }
 
-    /// Returns each topic that is subscribed to by name, on this node or a linked one, with its
+    /// Returns each topic that is subscribed to by name, on any node in reach, with its
     /// number of subscribers.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.topics_beginning("")
+        self.engine().topics.census(false)
     }
 
-    /// Returns the part of [`Node::topics`] whose names begin with `prefix`.
+    /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
+    /// that are in reach only through others.
     pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(false, prefix.as_ref())
+        self.engine().topics.census_of_linked(prefix.as_ref())
     }
 
-    /// Returns each pattern that is subscribed to, on this node or a linked one, with its number of
+    /// Returns each pattern that is subscribed to, on any node in reach, with its number of
     /// subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(true, b"")
+        self.engine().topics.census(true)
     }
 
     /// Returns a new set of topics that stay within this process.

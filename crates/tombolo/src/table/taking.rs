@@ -11,6 +11,7 @@ use crate::timer;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tombolo_core::Refused;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 
 /// Time limit of one attempt to put a value back, and the pause before the next one.
@@ -117,13 +118,14 @@ impl RawTable {
 
     /// Puts the value of a stray back, unless an heir comes first.
     async fn put_back(&self, stray: &Stray) {
-        use WriteError::{MemoryFull, NoLeader, NoMajority, NotReady, Paused, Refused};
+        use WriteError::{MemoryFull, NoLeader, NoMajority, NotReady, Paused};
         loop {
             let mut held = stray.taken.lock().await;
             let Some(taken) = held.take() else { return };
             match self.undo_taking(&stray.op, &taken).await {
                 Ok(()) | Err(WriteError::Withdrawn) => return,
-                Err(MemoryFull | NoLeader | NoMajority(_) | NotReady | Paused | Refused(_)) => {}
+                Err(MemoryFull | NoLeader | NoMajority(_) | NotReady | Paused) => {}
+                Err(WriteError::Refused(Refused::Memory | Refused::Contended)) => {}
                 // After an uncertain attempt, a second one could give an element to two callers.
                 Err(error) => return self.report_loss(stray, &error),
             }

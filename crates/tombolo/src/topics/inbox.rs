@@ -37,7 +37,7 @@ struct Waiting {
     weight: usize,
     /// True if the inbox accepts no more messages.
     ended: bool,
-    /// True if the inbox ended because it exceeded its limit.
+    /// True if the inbox ended because it exceeded its limit, or missed a message.
     cut_off: bool,
     waker: Option<Waker>,
 }
@@ -79,6 +79,12 @@ impl Inbox {
         waiting.bytes = 0;
         waiting.cut_off = true;
         self.settle(waiting);
+        self.end();
+    }
+
+    /// Accepts no more messages, because one is missing. Those before the gap can still be read.
+    pub(super) fn interrupt(&self) {
+        self.state.lock().cut_off = true;
         self.end();
     }
 
@@ -135,7 +141,7 @@ impl Inbox {
         Some(message)
     }
 
-    /// Resolves when the subscriber is cut off for exceeding the limit.
+    /// Resolves when the subscriber is cut off.
     pub(super) fn poll_cut_off(&self, context: &Context<'_>) -> Poll<()> {
         let mut waiting = self.state.lock();
         if waiting.cut_off {

@@ -1,36 +1,50 @@
 //! Messages between programs: published to a topic on one node, and delivered to the subscribers of
-//! that topic on all linked nodes.
+//! that topic on all nodes in reach.
 //!
-//! Delivery is best effort. The messages of one publisher come in their order, and nothing is kept
-//! for later subscribers. Every queue is bounded: the one to a peer drops messages when it is full,
-//! and a subscriber that does not read is cut off. Messages travel on a lane of their own, so that
-//! they never hold up replication.
+//! A subscriber gets every message, or is cut off. Each process has a stream of numbered items to
+//! every other, over their link or through other nodes. Every queue is bounded: a message that does
+//! not fit into a stream becomes a gap, which cuts off its subscribers. Messages travel on a lane
+//! of their own, so that they never hold up replication.
 //!
 //! Each node tells its peers how many subscribers it has for each topic. So a message goes only to
 //! nodes with subscribers, and the publisher learns how many there are.
 
+mod envelope;
 mod inbox;
 mod index;
 mod local;
+mod network;
+mod outbox;
 mod peer;
+mod routes;
 mod subscriber;
 
 pub use inbox::Published;
 pub use index::SubscribeError;
 pub use local::LocalTopics;
+pub(crate) use network::Dialect;
 pub use subscriber::Subscriber;
 
 use crate::memory::Memory;
 use crate::mesh::Mesh;
-use crate::mesh::link::Link;
+use bytes::Bytes;
+use envelope::Kind;
 use inbox::Inbox;
 use index::{Index, WEIGHT_LIMIT, check_name, read, weight, write};
 use parking_lot::{Mutex, RwLock};
-use peer::Peer;
+use peer::{Peer, Position, frame};
+use routes::Routes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use tombolo_wire::MAX_RECORD;
+use tokio::sync::Notify;
+use tombolo_wire::{MAX_RECORD, Subscribers};
+
+/// Highest limit of the bytes of messages that wait for one peer.
+const WAITING_LIMIT: usize = 32 << 20;
+
+/// Beginning of the topics of Tombolo's own server. They carry signals, and have no gaps.
+const OWN_TOPICS: &[u8] = b"\0tombolo:";
 
 /// Error of publishing. Nothing was sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -50,14 +64,22 @@ type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 
 /// The subscriptions of this node and of its peers.
 ///
-/// Lock order: `local`, then `peers`, then the queue of a link or an inbox.
+/// Lock order: the stream from a peer, `local`, `routes`, `forgotten`, `peers`, the outbox of a
+/// peer, then the queue of a link or an inbox.
 pub(crate) struct Topics {
+    /// The incarnation of this process.
+    me: u64,
     mesh: Arc<Mesh>,
     memory: Arc<Memory>,
     /// Sum of the weights of the subscriptions on this node.
     weight: AtomicUsize,
     local: RwLock<Index<Inboxes>>,
+    routes: Mutex<Routes>,
+    /// The processes that were peers. As in a version vector, each keeps some bytes for ever.
+    forgotten: Mutex<BTreeMap<u64, Position>>,
     peers: RwLock<Vec<Arc<Peer>>>,
+    /// Wakes [`Topics::run`].
+    roused: Arc<Notify>,
     /// The inboxes of all subscribers, also of those without a topic.
     subscribers: Mutex<Inboxes>,
     /// Number of the latest subscriber.
@@ -65,20 +87,23 @@ pub(crate) struct Topics {
 }
 
 impl Topics {
-    pub(crate) fn new(mesh: &Arc<Mesh>, memory: &Arc<Memory>) -> Topics {
+    pub(crate) fn new(me: u64, mesh: &Arc<Mesh>, memory: &Arc<Memory>) -> Topics {
         Topics {
+            me,
             mesh: Arc::clone(mesh),
             memory: Arc::clone(memory),
             weight: 0.into(),
             local: RwLock::default(),
+            routes: Mutex::new(Routes::new(me)),
+            forgotten: Mutex::default(),
             peers: RwLock::default(),
+            roused: Arc::default(),
             subscribers: Mutex::default(),
             latest: 0.into(),
         }
     }
 
-    /// Publishes a message on all linked nodes. Returns the number of subscribers that it is sent
-    /// to.
+    /// Publishes a message on all nodes. Returns the number of subscribers that it is sent to.
     pub(crate) fn publish(&self, topic: &[u8], message: &[u8]) -> Result<usize, PublishError> {
         let size = topic.len() + message.len();
         if size > MAX_RECORD {
@@ -89,23 +114,20 @@ impl Topics {
         if !can_match || !peers.iter().all(|peer| peer.can_match(topic)) {
             return Err(PublishError::TooLong(topic.len()));
         }
+        let limit = WAITING_LIMIT.min(self.memory.reserved_for_clients());
+        let encode = || {
+            frame(|out| {
+                out.reserve(size + 16);
+                tombolo_wire::encode_published(out, topic, message);
+            })
+        };
+        // Encoded for the first peer with subscribers, and shared by the others.
+        let mut shared = None;
         let mut there = 0;
-        let mut packet = Vec::new();
         for peer in peers {
-            let count = peer.subscribers(topic);
-            if count == 0 {
-                continue;
-            }
-            there += count;
-            // Encode the packet once, for the first peer with subscribers, and reuse it.
-            if packet.is_empty() {
-                tombolo_wire::packet(&mut packet, |out| {
-                    tombolo_wire::encode_published(out, topic, message);
-                });
-            }
-            peer.link.publish(&packet);
+            there += peer.publish(topic, limit, || shared.get_or_insert_with(encode).clone());
         }
-        if there > 0 {
+        if shared.is_some() {
             self.mesh.schedule_flush();
         }
         Ok(there + self.publish_here(topic, message))
@@ -131,21 +153,57 @@ impl Topics {
         count
     }
 
-    /// Returns the topics or patterns that begin with `prefix` and have subscribers on this node or
-    /// a linked one, each with its number of subscribers.
-    pub(crate) fn census(&self, patterns: bool, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
+    /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`.
+    pub(crate) fn interrupt(&self, prefix: &[u8]) {
+        let local = read(&self.local);
+        let patterns = local.all(true).iter().filter(|(pattern, _)| may_begin(pattern, prefix));
+        let inboxes = inboxes_of(local.beginning(false, prefix).chain(patterns));
+        drop(local);
+        tell_of_gap(&inboxes);
+    }
+
+    /// Cuts off the subscribers on this node of one topic or pattern.
+    fn interrupt_one(&self, pattern: bool, name: &[u8]) {
+        let inboxes = inboxes_of(read(&self.local).all(pattern).get_key_value(name).into_iter());
+        tell_of_gap(&inboxes);
+    }
+
+    fn peers_that(&self, are: fn(&Peer) -> bool) -> Vec<Arc<Peer>> {
+        self.peers.read().iter().filter(|peer| are(peer)).cloned().collect()
+    }
+
+    /// Returns the topics or patterns of all nodes in reach, each with its number of subscribers.
+    pub(crate) fn census(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
+        self.count(&self.peers_that(Peer::is_in_reach), patterns, b"")
+    }
+
+    /// Does the same for the topics of this node and the linked ones that begin with `prefix`.
+    pub(crate) fn census_of_linked(&self, prefix: &[u8]) -> BTreeMap<Arc<[u8]>, usize> {
+        self.count(&self.peers_that(Peer::is_linked), false, prefix)
+    }
+
+    fn count(
+        &self,
+        peers: &[Arc<Peer>],
+        patterns: bool,
+        prefix: &[u8],
+    ) -> BTreeMap<Arc<[u8]>, usize> {
         let local = read(&self.local);
         let here = local.beginning(patterns, prefix);
         let mut all: BTreeMap<_, _> =
             here.map(|(name, inboxes)| (Arc::clone(name), inboxes.len())).collect();
-        self.peers.read().iter().for_each(|peer| peer.add_to(patterns, prefix, &mut all));
+        peers.iter().for_each(|peer| peer.add_to(patterns, prefix, &mut all));
         all
     }
 
-    /// Returns the number of subscribers to the topic by its name, here and on linked nodes.
+    /// Returns the number of subscribers to the topic by its name, on all nodes in reach.
     pub(crate) fn subscribers(&self, topic: &[u8]) -> usize {
         let here = read(&self.local).all(false).get(topic).map_or(0, BTreeMap::len);
-        let there = self.peers.read().iter().map(|peer| peer.by_name(topic)).sum::<usize>();
+        let there = self
+            .peers_that(Peer::is_in_reach)
+            .iter()
+            .map(|peer| peer.by_name(topic))
+            .sum::<usize>();
         here + there
     }
 
@@ -203,38 +261,16 @@ impl Topics {
     /// so that the numbers arrive in their order.
     fn tell(&self, pattern: bool, name: &[u8], count: usize) {
         let peers = self.peers.read();
-        peers.iter().for_each(|peer| peer.tell(pattern, name, count));
         if !peers.is_empty() {
+            let frame = subscribers_frame(pattern, name, count);
+            peers.iter().for_each(|peer| peer.push(Kind::Control, frame.clone()));
             self.mesh.schedule_flush();
         }
     }
 
-    /// Adds a peer, and tells it of all subscriptions.
-    pub(crate) fn linked(&self, link: &Arc<Link>) {
-        // This lock is held until the peer is listed. Otherwise the peer could miss a change of a
-        // subscription.
-        let local = read(&self.local);
-        let peer = Arc::new(Peer::new(Arc::clone(link), &self.memory));
-        for pattern in [false, true] {
-            let all = local.all(pattern).iter();
-            all.for_each(|(name, inboxes)| peer.tell(pattern, name, inboxes.len()));
-        }
-        self.peers.write().push(peer);
-        self.mesh.schedule_flush();
-    }
-
-    pub(crate) fn unlinked(&self, link: &Arc<Link>) {
-        self.peers.write().retain(|peer| !Arc::ptr_eq(&peer.link, link));
-    }
-
-    /// Returns the peer at the other end of a link.
-    pub(crate) fn peer(&self, link: &Arc<Link>) -> Option<Arc<Peer>> {
-        let peers = self.peers.read();
-        peers.iter().find(|peer| Arc::ptr_eq(&peer.link, link)).map(Arc::clone)
-    }
-
     /// Ends all subscribers, because the node has ended.
     pub(crate) fn end(&self) {
+        self.reroute(Routes::end);
         // Take the inboxes out of the lock first: a waker may run user code, which may use topics.
         let inboxes = std::mem::take(&mut *self.subscribers.lock());
         inboxes.values().for_each(|inbox| inbox.end());
@@ -249,5 +285,31 @@ impl Topics {
             inbox.end();
         }
         number
+    }
+}
+
+fn subscribers_frame(pattern: bool, name: &[u8], count: usize) -> Bytes {
+    let subscribers = Subscribers { name, pattern, count: count as u64 };
+    frame(|out| tombolo_wire::encode_subscribers(out, subscribers))
+}
+
+/// Returns false if no topic that begins with `prefix` matches the pattern.
+fn may_begin(pattern: &[u8], prefix: &[u8]) -> bool {
+    let literal = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
+    literal.zip(prefix).all(|(ours, theirs)| ours == theirs)
+}
+
+/// Returns the inboxes that a gap in these subscriptions concerns.
+fn inboxes_of<'a>(names: impl Iterator<Item = (&'a Arc<[u8]>, &'a Inboxes)>) -> Inboxes {
+    let concerned = names.filter(|(name, _)| !name.starts_with(OWN_TOPICS));
+    concerned.flat_map(|(_, inboxes)| inboxes.clone()).collect()
+}
+
+/// Cuts subscribers off. The caller must not hold the lock of the index, because they are woken.
+fn tell_of_gap(inboxes: &Inboxes) {
+    let count = inboxes.values().filter(|inbox| !inbox.is_cut_off()).count();
+    inboxes.values().for_each(|inbox| inbox.interrupt());
+    if count > 0 {
+        tracing::warn!(count, "subscribers are cut off, because they may have missed messages");
     }
 }

@@ -1,40 +1,199 @@
-//! Subscriptions of a linked node, as it has reported them.
+//! Another process: its subscriptions, and the streams to it and from it.
 
-use super::index::{Index, read, write};
+use super::envelope::{Kind, Step};
+use super::index::{Index, WEIGHT_LIMIT, read, write};
+use super::outbox::{Outbox, Subscription, WINDOW, size};
+use super::routes::Route;
 use crate::memory::{Account, Memory};
-use crate::mesh::link::Link;
-use parking_lot::RwLock;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tokio::sync::watch;
-use tombolo_wire::{Frame, Subscribers};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+use tombolo_wire::Subscribers;
 
-/// A linked node.
-pub(crate) struct Peer {
-    pub(super) link: Arc<Link>,
+/// Time after which a process that is out of reach is forgotten.
+pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
+
+/// Returns the frame that `encode` writes.
+pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    bytes.into_boxed_slice().into()
+}
+
+/// The numbers of the next items of both streams: all that stays of a forgotten process.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Position {
+    sent: u64,
+    received: u64,
+}
+
+/// The receiving end of a stream.
+struct Incoming {
+    received: u64,
+    /// Size of the items since the last acknowledgement.
+    unacknowledged: usize,
+}
+
+struct Contact {
+    /// The time since which the process has been out of reach.
+    lost: Option<Instant>,
+    /// Number of the latest ping that it has answered.
+    answered: u64,
+    /// Number of the ping at its last return. Its subscriptions may be old until the answer.
+    returned: u64,
+}
+
+/// A process that is in reach, or was so lately.
+pub(super) struct Peer {
+    pub(super) process: u64,
+    /// Locked while an item is delivered, because two links may bring items at once. `None` once
+    /// the process is forgotten.
+    incoming: Mutex<Option<Incoming>>,
     /// Number of the peer's subscribers for each topic and pattern.
     index: RwLock<Index<usize>>,
     /// The memory of `index`.
     account: Account,
-    /// Number of the latest ping that asks the peer to confirm this node's subscriptions.
-    asked: AtomicU64,
-    /// Number of the latest subscription ping that the peer has answered.
-    answered: watch::Sender<u64>,
+    pub(super) outbox: Mutex<Outbox>,
+    contact: watch::Sender<Contact>,
+    /// Wakes the task that asks for acknowledgements.
+    roused: Arc<Notify>,
 }
 
 impl Peer {
-    pub(super) fn new(link: Arc<Link>, memory: &Arc<Memory>) -> Peer {
-        let account = Account::of_peers(memory);
-        let answered = watch::Sender::new(0);
-        Peer { link, index: RwLock::default(), account, asked: AtomicU64::new(0), answered }
+    pub(super) fn new(
+        process: u64,
+        at: Position,
+        memory: &Arc<Memory>,
+        roused: &Arc<Notify>,
+    ) -> Peer {
+        let contact = Contact { lost: Some(Instant::now()), answered: 0, returned: 0 };
+        Peer {
+            process,
+            incoming: Mutex::new(Some(Incoming { received: at.received, unacknowledged: 0 })),
+            index: RwLock::default(),
+            account: Account::of_peers(memory),
+            outbox: Mutex::new(Outbox::beginning_at(at.sent)),
+            contact: watch::Sender::new(contact),
+            roused: Arc::clone(roused),
+        }
     }
 
-    /// Returns the number of the peer's subscribers that get a message to this topic.
-    pub(super) fn subscribers(&self, topic: &[u8]) -> usize {
-        let mut count = 0;
-        read(&self.index).find(topic, |_, there| count += there);
-        count
+    pub(super) fn is_in_reach(&self) -> bool {
+        self.contact.borrow().lost.is_none()
+    }
+
+    /// Returns true if the process has a link with this node, and its subscriptions are known.
+    pub(super) fn is_linked(&self) -> bool {
+        let is_direct = self.outbox.lock().route().is_some_and(|route| route.path.len() == 2);
+        let contact = self.contact.borrow();
+        is_direct && contact.answered >= contact.returned
+    }
+
+    pub(super) fn set_route(&self, route: Option<Route>) {
+        match (self.is_in_reach(), &route) {
+            (true, None) => self.contact.send_modify(|it| it.lost = Some(Instant::now())),
+            (false, Some(_)) => {
+                let has_subscriptions = read(&self.index).weight > 0;
+                let returned = if has_subscriptions { self.ask() } else { 0 };
+                self.contact.send_modify(|it| *it = Contact { lost: None, returned, ..*it });
+            }
+            _ => {}
+        }
+        self.outbox.lock().set_route(route);
+    }
+
+    /// Ends the streams if the process has been out of reach for long, or if too many changes of
+    /// subscriptions wait for it.
+    pub(super) fn give_up(&self, now: Instant) -> Option<Position> {
+        let is_gone = self.contact.borrow().lost.is_some_and(|at| at + FORGOTTEN_AFTER <= now);
+        if !is_gone && self.outbox.lock().other_bytes() <= WEIGHT_LIMIT {
+            return None;
+        }
+        // Waiting would break the lock order. The next round tries again.
+        let received = self.incoming.try_lock()?.take()?.received;
+        self.set_route(None);
+        Some(Position { sent: self.outbox.lock().next(), received })
+    }
+
+    /// Locks the outbox for new items.
+    fn filling(&self) -> MutexGuard<'_, Outbox> {
+        let outbox = self.outbox.lock();
+        if outbox.is_empty() {
+            self.roused.notify_one();
+        }
+        outbox
+    }
+
+    pub(super) fn push(&self, kind: Kind, bytes: Bytes) {
+        self.filling().push(kind, bytes);
+    }
+
+    /// Sends the peer's subscribers of `topic` a message. They get a gap instead if they are out of
+    /// reach, or `limit` bytes wait for them. Returns the number of those that get the message.
+    pub(super) fn publish(
+        &self,
+        topic: &[u8],
+        limit: usize,
+        frame: impl FnOnce() -> Bytes,
+    ) -> usize {
+        let mut count: usize = 0;
+        let mut patterns = Vec::new();
+        read(&self.index).find(topic, |pattern, there| {
+            count = count.saturating_add(*there);
+            patterns.push(pattern.cloned());
+        });
+        if count == 0 {
+            return 0;
+        }
+        let subscriptions = patterns.iter().map(|pattern| -> Subscription {
+            (pattern.is_some(), Bytes::copy_from_slice(pattern.as_deref().unwrap_or(topic)))
+        });
+        let frame = frame();
+        let mut outbox = self.filling();
+        let gaps = outbox.gaps();
+        let is_in_vain = !gaps.is_empty() && subscriptions.clone().all(|it| gaps.contains(&it));
+        if outbox.has_room(limit) && !is_in_vain {
+            outbox.push(Kind::Message, frame);
+            return count;
+        }
+        subscriptions.for_each(|subscription| outbox.push_gap(subscription));
+        0
+    }
+
+    /// Takes in a step. Calls `deliver` if it is the next item.
+    pub(super) fn on_step(&self, step: Step, bytes: &[u8], deliver: impl FnOnce(Kind)) {
+        let Some(incoming) = &mut *self.incoming.lock() else { return };
+        let failed = match step {
+            Step::Ack { received, failed } => {
+                self.outbox.lock().on_ack(received, failed);
+                return self.flush();
+            }
+            Step::Probe { sent, attempt } => (incoming.received < sent).then_some(attempt),
+            Step::Item { number, kind } => {
+                let skips = kind == Kind::Restart && number > incoming.received;
+                if number != incoming.received && !skips {
+                    return;
+                }
+                deliver(kind);
+                incoming.received = number.saturating_add(1);
+                incoming.unacknowledged += size(bytes);
+                if incoming.unacknowledged < WINDOW / 16 {
+                    return;
+                }
+                None
+            }
+        };
+        incoming.unacknowledged = 0;
+        self.outbox.lock().send(Step::Ack { received: incoming.received, failed }, &[]);
+        self.flush();
+    }
+
+    fn flush(&self) {
+        let link = self.outbox.lock().route().map(|route| Arc::clone(&route.link));
+        link.iter().for_each(|link| link.flush_topics());
     }
 
     /// Returns true if the peer's patterns can be matched against `topic` within the limit of work.
@@ -59,15 +218,9 @@ impl Peer {
         }
     }
 
-    /// Tells the peer the number of this node's subscribers.
-    pub(super) fn tell(&self, pattern: bool, name: &[u8], count: usize) {
-        let subscribers = Subscribers { name, pattern, count: count as u64 };
-        self.link.topics.push_message(|out| tombolo_wire::encode_subscribers(out, subscribers));
-    }
-
     /// Records the peer's subscriber count for a topic or pattern. The peer enforces the same
     /// limits, so only a peer that breaks the protocol exceeds them. The excess names are ignored.
-    fn on_subscribers(&self, told: Subscribers<'_>) {
+    pub(super) fn on_subscribers(&self, told: Subscribers<'_>) {
         let mut index = write(&self.index);
         if told.count == 0 {
             index.remove(told.pattern, told.name);
@@ -79,36 +232,35 @@ impl Peer {
         let _ = self.account.hold(weight);
     }
 
-    /// Takes in a frame of the topics lane that is not a published message. Returns false if it
-    /// does not belong there.
-    pub(crate) fn on_frame(&self, frame: &Frame<'_>) -> bool {
-        match frame {
-            Frame::Subscribers(told) => self.on_subscribers(*told),
-            Frame::Ping { sent } => {
-                self.link.topics.push_message(|out| tombolo_wire::encode_pong(out, *sent));
-                self.link.flush_topics();
-            }
-            // An older answer must not replace a newer one.
-            Frame::Pong { sent } => self.answered.send_modify(|it| *it = (*it).max(*sent)),
-            _ => return false,
-        }
-        true
+    pub(super) fn forget_subscribers(&self) {
+        *write(&self.index) = Index::default();
+        let _ = self.account.hold(0);
     }
 
     /// Pings the peer, to confirm that it has processed all subscriptions sent so far. Returns the
     /// ping's number.
     pub(super) fn ask(&self) -> u64 {
-        let number = self.asked.fetch_add(1, Relaxed) + 1;
-        self.link.topics.push_message(|out| tombolo_wire::encode_ping(out, number));
-        self.link.flush_topics();
+        let mut outbox = self.filling();
+        let number = outbox.next() + 1;
+        outbox.push(Kind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
+        drop(outbox);
+        self.flush();
         number
     }
 
-    /// Waits until the peer has answered the ping with this number, or the link closes.
+    pub(super) fn on_ping(&self, number: u64) {
+        self.push(Kind::Control, frame(|out| tombolo_wire::encode_pong(out, number)));
+        self.flush();
+    }
+
+    pub(super) fn on_pong(&self, number: u64) {
+        self.contact.send_modify(|contact| contact.answered = contact.answered.max(number));
+    }
+
+    /// Waits until the peer has answered the ping with this number, or is out of reach.
     pub(super) async fn answered(&self, number: u64) {
-        let mut answered = self.answered.subscribe();
-        let answer = answered.wait_for(|latest| *latest >= number);
-        // The sender lives as long as `self`, so that the only error is the end of the link.
-        let _ = self.link.closed.run_until_cancelled(answer).await;
+        let mut contact = self.contact.subscribe();
+        // The sender lives as long as `self`.
+        let _ = contact.wait_for(|it| it.answered >= number || it.lost.is_some()).await;
     }
 }

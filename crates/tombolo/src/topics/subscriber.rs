@@ -12,15 +12,20 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// Time limit of [`Subscriber::settled`] for a peer that does not answer.
-const SETTLING: Duration = Duration::from_millis(500);
+const SETTLING: Duration = Duration::from_secs(15);
 
-/// Stream of the messages that are published to some topics, on this node and on linked ones.
+/// Stream of the messages that are published to some topics, on any node.
 ///
-/// The subscriber has a bounded queue. If the program does not read, and the queue reaches its
-/// limit, all messages are dropped and the stream ends. So it does if the node has no room for more
-/// subscriptions or buffers, and this subscriber has the most.
-/// [`is_cut_off`](Subscriber::is_cut_off)
-/// distinguishes that from a stopped node. A subscriber does not keep the node running.
+/// The stream has no gaps: it ends where a message would be missing, and
+/// [`is_cut_off`](Subscriber::is_cut_off) is true then. Subscribe anew, and read again what the
+/// messages were about. A subscriber is cut off:
+///
+/// - if the program does not read, and the queue reaches its limit;
+/// - if the node has no room for more subscriptions or buffers, and this subscriber has the most;
+/// - if a message was published while this node was far behind, or on the other side of a split;
+/// - after a split of more than a minute.
+///
+/// A subscriber does not keep the node running.
 pub struct Subscriber {
     topics: Arc<Topics>,
     inbox: Arc<Inbox>,
@@ -103,20 +108,13 @@ impl Subscriber {
         &self.names[1]
     }
 
-    /// Waits until all linked nodes know this subscriber's topics. Messages that those nodes
-    /// publish afterwards are delivered. A node that does not answer is waited for at most half a
-    /// second.
+    /// Waits until all nodes in reach know this subscriber's topics. Messages that those nodes
+    /// publish afterwards are delivered. A node that stands still is waited for until its links are
+    /// given up. If one stays in reach and does not answer for 15 s, the subscriber is cut off.
     pub async fn settled(&self) {
-        // Clone the list of peers, because the lock must not be held during the wait.
-        let peers = self.topics.peers.read().clone();
-        let asked: Vec<_> = peers.iter().map(|peer| (peer, peer.ask())).collect();
-        let answered = async {
-            for (peer, number) in asked {
-                peer.answered(number).await;
-            }
-        };
-        // Ignore a timeout: a slow peer learns of the subscriptions later.
-        let _ = timer::timeout(SETTLING, answered).await;
+        if timer::timeout(SETTLING, self.topics.settled()).await.is_err() {
+            self.inbox.interrupt();
+        }
     }
 
     /// Returns the next message, or `None` at the end. Dropping the future loses no message.
@@ -129,7 +127,7 @@ impl Subscriber {
         self.inbox.take()
     }
 
-    /// Returns true if the stream has ended because too many messages waited to be read.
+    /// Returns true if the stream has ended because the subscriber missed a message.
     pub fn is_cut_off(&self) -> bool {
         self.inbox.is_cut_off()
     }

@@ -1,6 +1,6 @@
 //! Publishing and subscribing across nodes.
 
-use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, whole};
+use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, until, whole};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,11 @@ async fn next(subscriber: &mut Subscriber) -> (String, String) {
     let Published { topic, message, .. } = next.expect("a message comes").expect("no end");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (text(&topic), text(&message))
+}
+
+async fn is_cut_off(subscriber: &mut Subscriber) {
+    assert_eq!(tokio::time::timeout(3 * PATIENCE, subscriber.next()).await, Ok(None));
+    assert!(subscriber.is_cut_off());
 }
 
 fn pair(topic: &str, message: &str) -> (String, String) {
@@ -64,13 +69,15 @@ async fn patterns_and_names_are_counted_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn subscriptions_are_known_again_after_a_split_and_to_a_new_node() {
+async fn a_split_cuts_off_only_the_subscribers_that_have_missed_a_message() {
     let (mut nodes, _) = cluster(2).await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
+    let mut missing = nodes[0].subscribe("weather").await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
-    until("they are apart", || nodes[1].status().links.is_empty()).await;
-    assert_eq!(nodes[1].publish("news", "lost").unwrap(), 0);
+    until("they are apart", || nodes[1].topics().is_empty()).await;
+    assert_eq!(nodes[1].publish("weather", "lost").unwrap(), 0);
     heal_all(&nodes);
+    is_cut_off(&mut missing).await;
     nodes.push(start("n3", &[&nodes[0]]).await);
     whole(&nodes).await;
     for node in &nodes[1..] {
@@ -132,4 +139,67 @@ async fn costly_patterns_cost_their_subscriber_its_place_and_nobody_else() {
     let mut honest = nodes[0].subscriber(1 << 20);
     (0..10_000).for_each(|number| assert_eq!(honest.subscribe(number.to_string()), Ok(true)));
     assert!(greedy.is_cut_off());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_pass_through_other_nodes_once_and_in_order_while_links_come_and_go() {
+    let (nodes, _) = cluster(4).await;
+    let mut subscriber = nodes[3].subscribe("news").await.unwrap();
+    let mut sent = 0;
+    let mut publish = |count| {
+        for number in sent..sent + count {
+            assert_eq!(nodes[0].publish("news", number.to_string()), Ok(1));
+        }
+        sent += count;
+    };
+    // Each cut breaks the route of the messages that are on their way. A line is left.
+    for (one, other) in [(0, 3), (1, 3), (0, 2)] {
+        publish(2_000);
+        cut_apart(&nodes[one..=one], &nodes[other..=other]);
+    }
+    publish(2_000);
+    let mut late = nodes[0].subscribe("back").await.unwrap();
+    assert_eq!(nodes[3].publish("back", "three hops"), Ok(1));
+    assert_eq!(next(&mut late).await.1, "three hops");
+    assert!(nodes[3].topics_beginning("back").is_empty(), "n1 is not linked");
+    heal_all(&nodes);
+    until("the link is back", || {
+        publish(20);
+        !nodes[0].topics_beginning("news").is_empty()
+    })
+    .await;
+    publish(1);
+    for number in 0..sent {
+        assert_eq!(next(&mut subscriber).await.1, number.to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_stands_still_gets_every_counted_message_and_then_the_gap() {
+    let publisher = start("n1", &[]).await;
+    let node = builder("n2").join([publisher.status().address]).on_current_runtime();
+    let nodes = [publisher, node.start().await.unwrap()];
+    whole(&nodes).await;
+    let mut subscriber = nodes[1].subscriber(usize::MAX);
+    subscriber.subscribe_matching("n*").unwrap();
+    let mut other = nodes[1].subscribe("weather").await.unwrap();
+    // Without an await, n2 does not run.
+    let message = vec![b'm'; 1 << 20];
+    let counted: usize = (0..40).map(|_| nodes[0].publish("news", &message).unwrap()).sum();
+    assert!((32..40).contains(&counted), "{counted}");
+    for _ in 0..counted {
+        next(&mut subscriber).await;
+    }
+    is_cut_off(&mut subscriber).await;
+    assert_eq!(nodes[0].publish("weather", "rain"), Ok(1));
+    assert_eq!(next(&mut other).await.1, "rain");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_leaves_delivers_its_messages_first() {
+    let (nodes, _) = cluster(2).await;
+    let mut subscriber = nodes[0].subscribe("news").await.unwrap();
+    (0..2_000).for_each(|_| assert_eq!(nodes[1].publish("news", [b'm'; 10_000]), Ok(1)));
+    nodes[1].leave().await;
+    assert_eq!(std::iter::from_fn(|| subscriber.try_next()).count(), 2_000);
 }

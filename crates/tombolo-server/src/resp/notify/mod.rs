@@ -14,6 +14,7 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Node, Receipt, WatchEvent};
@@ -36,6 +37,8 @@ pub(crate) use notices::{Classes, Notices};
 const TURN: usize = 256;
 /// Number of such turns before a subscription.
 const TURNS_AT_ONCE: usize = 16;
+/// Interval of the looks for skipped writes, which need not come with a change.
+const LOOK: Duration = Duration::from_millis(250);
 /// Marker for a table that has no database number.
 const UNNUMBERED: u8 = u8::MAX;
 /// Name of the setting with the classes of notifications.
@@ -65,6 +68,8 @@ pub(crate) struct Followed {
 struct Reading {
     watch: Watch,
     endings: Endings,
+    /// The table's [skips](RawTable::skips) at the last look.
+    skips: u64,
     /// Waker of the table's task. Connections also use this waker when they poll the watch.
     task: Waker,
 }
@@ -151,13 +156,14 @@ impl Notifier {
         tables.retain(|_, followed| !followed.table.is_withdrawn());
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
             // The watch begins here and not in the task, because the client may read at once.
+            let skips = table.skips();
             let watch = watch(table);
             let task = Waker::noop().clone();
             let followed = Arc::new(Followed {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
                 readers: Readers::default(),
-                reading: Mutex::new(Reading { watch, endings: Endings::default(), task }),
+                reading: Mutex::new(Reading { watch, endings: Endings::default(), skips, task }),
             });
             // The task must not keep the node running.
             tokio::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
@@ -186,6 +192,13 @@ impl Notifier {
                 false => self.follow(&table),
             };
             followed.database.store(number, Ordering::Relaxed);
+        }
+    }
+
+    /// Follows a database that may be new, so that its first writes are notified one by one.
+    pub(crate) fn opened(self: &Arc<Notifier>, table: &RawTable) {
+        if self.notices.classes().any() && self.find(table.name()).is_none() {
+            self.refresh();
         }
     }
 
@@ -224,7 +237,9 @@ impl Notifier {
 
 /// Reports the changes of a table until the table is dropped or no client needs them.
 async fn run(notifier: Weak<Notifier>, followed: Weak<Followed>) {
+    let mut looks = tokio::time::interval(LOOK);
     poll_fn(|context| {
+        while looks.poll_tick(context).is_ready() {}
         let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
             return Poll::Ready(());
         };
@@ -242,7 +257,11 @@ impl Followed {
     /// Reports pending changes to clients, and registers the task's waker for further changes.
     /// Returns `Ready` if the table was dropped.
     fn tell(&self, notifier: &Notifier) -> Poll<()> {
-        let Reading { watch, endings, task } = &mut *lock(&self.reading);
+        let Reading { watch, endings, skips, task } = &mut *lock(&self.reading);
+        let latest = self.table.skips();
+        if std::mem::replace(skips, latest) != latest {
+            self.tell_of_gap(notifier);
+        }
         let mut context = Context::from_waker(task);
         let mut turn = Turn::default();
         let mut read = 0;
@@ -250,6 +269,10 @@ impl Followed {
             && let Poll::Ready(event) = watch.poll_latest(&mut context)
         {
             let Some(event) = event else { return Poll::Ready(()) };
+            if event == WatchEvent::Reset {
+                // The content that may follow a reset is no change.
+                *watch = self.table.watch_changes(Filter::All);
+            }
             self.on_event(notifier, &event, endings, &mut turn);
             read += 1;
         }
@@ -282,6 +305,7 @@ impl Followed {
             | WatchEvent::Conflict { key, .. } => key,
             WatchEvent::Reset => {
                 *endings = Endings::default();
+                self.tell_of_gap(notifier);
                 return self.readers.forget_all(&notifier.caches);
             }
             _ => return,
@@ -319,6 +343,13 @@ impl Followed {
         match turn.written.iter_mut().rfind(|known| known.key == key) {
             Some(known) => known.is_member |= is_member,
             None => turn.written.push(Written { key, is_member }),
+        }
+    }
+
+    fn tell_of_gap(&self, notifier: &Notifier) {
+        let database = self.database.load(Ordering::Relaxed);
+        if database != UNNUMBERED {
+            notifier.notices.tell_of_gap(&notifier.node, database);
         }
     }
 

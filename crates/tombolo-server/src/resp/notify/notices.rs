@@ -65,6 +65,15 @@ impl Notices {
         self.0.store(classes.0, Ordering::Relaxed);
     }
 
+    /// Cuts off the subscribers on this node that may have missed a change of a database.
+    pub(super) fn tell_of_gap(&self, node: &Node, database: u8) {
+        for (letter, form) in [(b'K', "keyspace"), (b'E', "keyevent")] {
+            if self.classes().has(letter) {
+                node.cut_off_subscribers(format!("__{form}@{database}__:"));
+            }
+        }
+    }
+
     /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
     pub(super) fn tell(&self, node: &Node, database: u8, names: &[Name], key: &[u8]) {
         let classes = self.classes();

@@ -145,7 +145,7 @@ impl Listening {
         reply: &mut Reply,
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
-        let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(unread)?;
+        let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?;
         render(&message, reply);
         Poll::Ready(Ok(()))
     }
@@ -160,19 +160,19 @@ impl Listening {
         }
     }
 
-    /// Resolves with an error when too many messages wait to be written.
+    /// Resolves with an error when the client misses a message.
     pub(crate) async fn cut_off(&self) -> io::Error {
         match &self.subscriber {
             Some(subscriber) => subscriber.cut_off().await,
             // Without a subscriber, never resolve. The caller selects on another future too.
             None => pending().await,
         }
-        unread()
+        missed()
     }
 }
 
-fn unread() -> io::Error {
-    io::Error::other("the client does not read the messages of its channels")
+fn missed() -> io::Error {
+    io::Error::other("the client has missed messages of its channels")
 }
 
 fn render(message: &Published, reply: &mut Reply) {

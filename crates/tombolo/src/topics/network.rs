@@ -1,0 +1,238 @@
+//! The topics of this node among those of the others: links, arriving frames, and upkeep.
+
+use super::envelope::{Head, Kind, PREFIX, Step};
+use super::index::{Index, read};
+use super::peer::{FORGOTTEN_AFTER, Peer};
+use super::routes::{PROCESSES, Routes};
+use super::{Inboxes, Topics, subscribers_frame};
+use crate::mesh::link::Link;
+use crate::timer;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tombolo_core::Incarnation;
+use tombolo_wire::{Frame, LENGTH_BYTES};
+
+/// Interval of the upkeep while there is any.
+const ROUND: Duration = Duration::from_millis(50);
+
+/// The frames that the peer of a link writes. Its first one shows that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Unknown,
+    Envelopes,
+    /// Bare frames, as in the release 0.2.
+    Plain,
+}
+
+impl Topics {
+    pub(crate) fn linked(&self, link: &Arc<Link>) {
+        self.reroute(|routes| {
+            routes.linked(link);
+            // The answer makes a peer that reads no envelopes show its dialect.
+            link.topics.push_message(|out| tombolo_wire::encode_ping(out, 0));
+        });
+    }
+
+    pub(crate) fn unlinked(&self, link: &Link) {
+        self.reroute(|routes| routes.unlinked(link.incarnation.0));
+    }
+
+    /// Changes the links, and gives each process its route.
+    pub(super) fn reroute(&self, change: impl FnOnce(&mut Routes)) {
+        let local = read(&self.local);
+        let mut routes = self.routes.lock();
+        change(&mut routes);
+        let Some(mut found) = routes.changed() else { return };
+        found.keys().for_each(|process| self.meet(&local, *process));
+        let peers = self.peers.read().clone();
+        peers.iter().for_each(|peer| peer.set_route(found.remove(&peer.process)));
+        // A plain peer begins each link without subscriptions.
+        self.peers.write().retain(|peer| peer.is_in_reach() || !peer.outbox.lock().is_plain());
+        self.roused.notify_one();
+        self.mesh.schedule_flush();
+    }
+
+    fn peer(&self, process: u64) -> Option<Arc<Peer>> {
+        self.peers.read().iter().find(|peer| peer.process == process).map(Arc::clone)
+    }
+
+    /// Makes a process a peer, unless it is one. `local` stays locked until it is listed, so that
+    /// it misses no change of a subscription.
+    fn meet(&self, local: &Index<Inboxes>, process: u64) {
+        let mut forgotten = self.forgotten.lock();
+        if self.peer(process).is_some() || self.peers.read().len() >= PROCESSES {
+            return;
+        }
+        let before = forgotten.remove(&process);
+        let peer = Peer::new(process, before.unwrap_or_default(), &self.memory, &self.roused);
+        if before.is_some() {
+            peer.push(Kind::Restart, Bytes::new());
+        }
+        tell_all(local, &peer);
+        self.peers.write().push(Arc::new(peer));
+    }
+
+    /// Takes in a frame of a link's topics lane. `None` if it is malformed, or of another lane.
+    pub(crate) fn on_frame(
+        &self,
+        link: &Arc<Link>,
+        dialect: &mut Dialect,
+        frame: &Frame<'_>,
+    ) -> Option<()> {
+        if *dialect != Dialect::Plain
+            && let Frame::Published { topic, message } = frame
+            && let Some(head) = topic.strip_prefix(PREFIX)
+        {
+            if std::mem::replace(dialect, Dialect::Envelopes) == Dialect::Unknown {
+                self.reroute(|routes| routes.offer(link));
+            }
+            return self.on_envelope(link, postcard::from_bytes(head).ok()?, message);
+        }
+        if *dialect == Dialect::Envelopes {
+            return matches!(frame, Frame::Ping { .. }).then_some(());
+        }
+        // The peer may belong to a newer link by now.
+        let peer = self.peer(link.incarnation.0).filter(|_| self.mesh.has(link));
+        let Some(peer) = peer else { return Some(()) };
+        if std::mem::replace(dialect, Dialect::Plain) == Dialect::Unknown {
+            peer.outbox.lock().set_plain();
+            link.flush_topics();
+        }
+        self.on_bare_frame(&peer, frame)
+    }
+
+    fn on_envelope(&self, link: &Link, head: Head<'_>, bytes: &[u8]) -> Option<()> {
+        match head {
+            Head::Links { of, version, to } => {
+                self.routes.lock().learn(of, version, to.into_owned());
+                self.roused.notify_one();
+            }
+            Head::Routed { ref path, step } => {
+                let here = path.iter().position(|process| *process == self.me)?;
+                // This also refuses a path with a circle.
+                path[..here].last().filter(|from| **from == link.incarnation.0)?;
+                let Some(next) = path.get(here + 1) else {
+                    return self.on_step(path[0], step, bytes);
+                };
+                // The sender repeats what a relay drops.
+                if let Some(onward) = self.mesh.link(Incarnation(*next)) {
+                    onward.publish(head.packet(bytes));
+                    self.mesh.schedule_flush();
+                }
+            }
+        }
+        Some(())
+    }
+
+    fn on_step(&self, from: u64, step: Step, bytes: &[u8]) -> Option<()> {
+        let peer = self.peer(from).or_else(|| {
+            // The links that lead to the sender may have come just now.
+            self.reroute(|_| {});
+            self.peer(from)
+        });
+        let mut taken = Some(());
+        if let Some(peer) = peer {
+            peer.on_step(step, bytes, |kind| taken = self.on_item(&peer, kind, bytes));
+        }
+        taken
+    }
+
+    fn on_item(&self, peer: &Peer, kind: Kind, bytes: &[u8]) -> Option<()> {
+        match kind {
+            Kind::Message | Kind::Control => {
+                let from = Incarnation(peer.process);
+                let mut dots = Vec::new();
+                let frame = tombolo_wire::decode_frame(bytes.get(LENGTH_BYTES..)?, from, &mut dots);
+                self.on_bare_frame(peer, &frame.ok()?)?;
+            }
+            Kind::Gap { pattern } => self.interrupt_one(pattern, bytes),
+            Kind::Restart => {
+                peer.forget_subscribers();
+                tell_all(&read(&self.local), peer);
+                // The answers to earlier pings may be among the dropped items.
+                peer.ask();
+                self.interrupt(b"");
+            }
+        }
+        Some(())
+    }
+
+    fn on_bare_frame(&self, peer: &Peer, frame: &Frame<'_>) -> Option<()> {
+        match frame {
+            Frame::Published { topic, message } => _ = self.publish_here(topic, message),
+            Frame::Subscribers(told) => peer.on_subscribers(*told),
+            Frame::Ping { sent } => peer.on_ping(*sent),
+            Frame::Pong { sent } => peer.on_pong(*sent),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Waits until this node and all processes in reach know each other's subscriptions.
+    pub(crate) async fn settled(&self) {
+        let mut asked = BTreeSet::new();
+        loop {
+            // An answer comes behind the links of its sender, which may lead to further processes.
+            self.reroute(|_| {});
+            let mut peers = self.peers.read().clone();
+            peers.retain(|peer| peer.is_in_reach() && asked.insert(peer.process));
+            if peers.is_empty() {
+                return;
+            }
+            let pings: Vec<u64> = peers.iter().map(|peer| peer.ask()).collect();
+            for (peer, number) in peers.iter().zip(pings) {
+                peer.answered(number).await;
+            }
+        }
+    }
+
+    /// Returns true while subscribers in reach lack messages of this node.
+    pub(crate) fn is_delivering(&self) -> bool {
+        self.peers.read().iter().any(|peer| peer.outbox.lock().is_delivering())
+    }
+
+    /// Returns the bytes of the messages that wait for the slowest peer. The others share them.
+    pub(crate) fn waiting(&self) -> usize {
+        self.peers.read().iter().map(|peer| peer.outbox.lock().message_bytes()).max().unwrap_or(0)
+    }
+
+    /// Follows the links of other nodes, and asks for acknowledgements, while the node runs.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            self.forget(Instant::now());
+            self.reroute(|_| {});
+            self.routes.lock().pass_on();
+            let peers = self.peers.read().clone();
+            let probed = peers.into_iter().filter(|peer| peer.outbox.lock().probe()).count();
+            self.mesh.schedule_flush();
+            timer::sleep(ROUND).await;
+            if probed == 0 {
+                let _ = timer::timeout(FORGOTTEN_AFTER / 20, self.roused.notified()).await;
+            }
+        }
+    }
+
+    /// Frees the memory of the peers that are [given up](Peer::give_up).
+    pub(crate) fn forget(&self, now: Instant) {
+        let mut routes = self.routes.lock();
+        let mut forgotten = self.forgotten.lock();
+        self.peers.write().retain(|peer| {
+            let is_in_reach = peer.is_in_reach();
+            let Some(position) = peer.give_up(now) else { return true };
+            routes.forget(peer.process, is_in_reach);
+            forgotten.insert(peer.process, position);
+            false
+        });
+    }
+}
+
+/// Tells a peer of all subscriptions.
+fn tell_all(local: &Index<Inboxes>, peer: &Peer) {
+    for pattern in [false, true] {
+        for (name, inboxes) in local.all(pattern) {
+            peer.push(Kind::Control, subscribers_frame(pattern, name, inboxes.len()));
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The sending end of the stream to one process: go-back-N, over a route that may change.
+
+use super::envelope::{Head, Kind, Step};
+use super::routes::Route;
+use bytes::Bytes;
+use std::collections::{BTreeSet, VecDeque};
+
+/// Bytes of items that are sent ahead of the acknowledgements. This bounds what a relay holds.
+pub(super) const WINDOW: usize = 4 << 20;
+
+/// A topic, or with `true` a pattern.
+pub(super) type Subscription = (bool, Bytes);
+
+/// Returns the bytes of memory that an item with this content takes.
+pub(super) fn size(bytes: &[u8]) -> usize {
+    bytes.len() + 96
+}
+
+/// The items that a process has not acknowledged. The caller flushes what it queues on a link.
+#[derive(Default)]
+pub(super) struct Outbox {
+    items: VecDeque<(Kind, Bytes)>,
+    /// Number of the first of `items`.
+    first: u64,
+    /// Number of times that the sending began anew at the first of `items`.
+    attempt: u64,
+    /// Number of the items that were sent in this attempt, and their size.
+    sent: usize,
+    in_flight: usize,
+    /// Size of the messages, and of all other items.
+    message_bytes: usize,
+    other_bytes: usize,
+    /// Size of the largest item that may still be waiting.
+    largest: usize,
+    /// The subscriptions with a gap that was not sent yet. That gap stands for later losses too.
+    gaps: BTreeSet<Subscription>,
+    route: Option<Route>,
+    /// True if the process reads no envelopes. It gets each frame once, and hears of no gap.
+    is_plain: bool,
+}
+
+impl Outbox {
+    pub(super) fn beginning_at(first: u64) -> Outbox {
+        Outbox { first, ..Outbox::default() }
+    }
+
+    /// Returns the number of the next item.
+    pub(super) fn next(&self) -> u64 {
+        self.first + self.items.len() as u64
+    }
+
+    pub(super) fn route(&self) -> Option<&Route> {
+        self.route.as_ref()
+    }
+
+    pub(super) fn is_plain(&self) -> bool {
+        self.is_plain
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    pub(super) fn message_bytes(&self) -> usize {
+        self.message_bytes
+    }
+
+    pub(super) fn other_bytes(&self) -> usize {
+        self.other_bytes
+    }
+
+    /// Returns true if the process is in reach, and its subscribers still lack an item.
+    pub(super) fn is_delivering(&self) -> bool {
+        self.route.is_some() && self.items.iter().any(|(kind, _)| *kind != Kind::Control)
+    }
+
+    /// Returns true if the process is in reach, and less than `limit` bytes of messages wait beside
+    /// the largest one.
+    pub(super) fn has_room(&self, limit: usize) -> bool {
+        self.route.is_some() && self.message_bytes < limit + self.largest
+    }
+
+    pub(super) fn gaps(&self) -> &BTreeSet<Subscription> {
+        &self.gaps
+    }
+
+    /// Notes that the subscribers of a subscription miss a message.
+    pub(super) fn push_gap(&mut self, (pattern, name): Subscription) {
+        if self.gaps.insert((pattern, name.clone())) {
+            self.push(Kind::Gap { pattern }, name);
+        }
+    }
+
+    pub(super) fn push(&mut self, kind: Kind, bytes: Bytes) {
+        *self.bytes_of(kind) += size(&bytes);
+        self.largest = self.largest.max(size(&bytes));
+        self.items.push_back((kind, bytes));
+        self.send_items();
+    }
+
+    fn bytes_of(&mut self, kind: Kind) -> &mut usize {
+        if kind == Kind::Message { &mut self.message_bytes } else { &mut self.other_bytes }
+    }
+
+    pub(super) fn set_route(&mut self, route: Option<Route>) {
+        if self.route != route {
+            self.route = route;
+            self.go_back();
+        }
+    }
+
+    pub(super) fn set_plain(&mut self) {
+        self.is_plain = true;
+        self.go_back();
+    }
+
+    fn go_back(&mut self) {
+        self.attempt += 1;
+        self.sent = 0;
+        self.in_flight = 0;
+        self.send_items();
+    }
+
+    fn send_items(&mut self) {
+        if self.is_plain {
+            return self.send_plain();
+        }
+        while self.route.is_some()
+            && self.in_flight < WINDOW
+            && let Some((kind, bytes)) = self.items.get(self.sent)
+        {
+            if let Kind::Gap { pattern } = *kind {
+                self.gaps.remove(&(pattern, bytes.clone()));
+            }
+            self.send(Step::Item { number: self.first + self.sent as u64, kind: *kind }, bytes);
+            self.sent += 1;
+            self.in_flight += size(bytes);
+        }
+    }
+
+    fn send_plain(&mut self) {
+        let Some(Route { link, .. }) = &self.route else { return };
+        for (kind, frame) in &self.items {
+            let write = |out: &mut Vec<u8>| out.extend_from_slice(frame);
+            match kind {
+                Kind::Message => {
+                    let mut packet = Vec::new();
+                    tombolo_wire::packet(&mut packet, write);
+                    link.publish(packet);
+                }
+                Kind::Control => _ = link.topics.push_message(write),
+                Kind::Gap { .. } | Kind::Restart => {}
+            }
+        }
+        self.release(self.next());
+    }
+
+    /// Sends a step, if the process is in reach. It may be lost on its way.
+    pub(super) fn send(&self, step: Step, bytes: &[u8]) {
+        if let Some(Route { link, path }) = &self.route {
+            link.publish(Head::Routed { path: path[..].into(), step }.packet(bytes));
+        }
+    }
+
+    /// Asks for an acknowledgement. Returns false if none is missing.
+    pub(super) fn probe(&self) -> bool {
+        if self.sent > 0 {
+            let sent = self.first + self.sent as u64;
+            self.send(Step::Probe { sent, attempt: self.attempt }, &[]);
+        }
+        self.sent > 0
+    }
+
+    pub(super) fn on_ack(&mut self, received: u64, failed: Option<u64>) {
+        self.release(received);
+        // Every probe of an attempt reports its failure, and only the first report counts.
+        if failed == Some(self.attempt) { self.go_back() } else { self.send_items() }
+    }
+
+    /// Drops the items below `received`.
+    fn release(&mut self, received: u64) {
+        while self.first < received
+            && let Some((kind, bytes)) = self.items.pop_front()
+        {
+            self.first += 1;
+            *self.bytes_of(kind) -= size(&bytes);
+            // An earlier attempt may have come further than this one.
+            if self.sent > 0 {
+                self.sent -= 1;
+                self.in_flight -= size(&bytes);
+            }
+        }
+        if self.message_bytes < self.largest {
+            self.largest = 0;
+        }
+        if self.items.is_empty() {
+            assert_eq!(self.message_bytes + self.other_bytes + self.in_flight, 0);
+            self.items.shrink_to(1_024);
+        }
+    }
+}
