@@ -4,6 +4,7 @@
 //! fast and short. [`source::code_of`] removes comments and literals first.
 
 mod arrows;
+mod futures;
 mod habits;
 mod imports;
 mod layers;
@@ -60,6 +61,7 @@ pub fn run() -> Result<ExitCode> {
     violations.extend(layers::check(&files));
     violations.extend(purity::check_crate(&files));
     violations.extend(surface::check(&files));
+    violations.extend(futures::check(&files));
     violations.extend(names::check(&files));
     violations.extend(references::check(&files)?);
     for file in &files {

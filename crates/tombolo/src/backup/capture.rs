@@ -91,6 +91,10 @@ impl Node {
     /// # Panics
     ///
     /// If a table is given twice.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn capture(&self, tables: &[RawTable]) -> Result<Vec<TableCapture>, BackupError> {
         let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
         assert_eq!(names.len(), tables.len(), "a table is given twice");

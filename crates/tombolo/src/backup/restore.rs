@@ -61,6 +61,10 @@ impl Restore {
     /// # Errors
     ///
     /// [`RestoreError`]. All later calls fail then.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call ends the restore: later calls fail with [`RestoreError::Interrupted`].
     pub async fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         if std::mem::replace(&mut self.is_feeding, true) {
             return Err(RestoreError::Interrupted);
@@ -85,6 +89,10 @@ impl Restore {
     /// # Errors
     ///
     /// [`RestoreError`]; [`RestoreError::Damage`] if the file was cut off.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a dropped call, an exact restore may have deleted only some keys. Run it again.
     pub async fn finish(mut self) -> Result<Restored, RestoreError> {
         if self.is_feeding {
             return Err(RestoreError::Interrupted);

@@ -98,6 +98,10 @@ impl Node {
     /// # Errors
     ///
     /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
         let mut tables = self.raw_tables();
         tables.retain(|table| only.is_none_or(|only| table.name() == only));

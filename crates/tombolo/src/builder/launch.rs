@@ -41,6 +41,10 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// [`StartError`] if the node cannot start. Nothing is left running.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call stops the node, and frees its port and its directory.
     pub async fn start(self) -> Result<Node, StartError> {
         timer::start().map_err(StartError::Thread)?;
         let (runtime, thread) = if self.on_current_runtime {

@@ -164,8 +164,11 @@ impl fmt::Debug for EventStream {
 }
 
 impl EventStream {
-    /// Returns the next event, or `None` once the node has ended. Dropping the future loses no
-    /// event.
+    /// Returns the next event, or `None` once the node has ended.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call takes nothing out of the stream.
     pub async fn next(&mut self) -> Option<NodeEvent> {
         // The pending receive is stored in `self`, so it goes on when the caller drops this future.
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await

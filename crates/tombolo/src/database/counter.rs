@@ -18,6 +18,10 @@ impl Counter {
 
     /// Adds to the number, and returns the result. In an `eventual` database increments of other
     /// nodes may still be in flight, so two callers may get the same number.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "incr")]
     pub async fn add(&self, by: i64) -> Result<i64, WriteError> {
         self.place.edit(Edit::Add(by)).await
@@ -25,6 +29,10 @@ impl Counter {
 
     /// Writes the number, in place of its expiry too. Concurrent increments, as from the other side
     /// of a split, are added to it.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "set")]
     pub async fn insert(&self, number: i64) -> Result<(), WriteError> {
         let put = self.place.put(number.to_string().into_bytes().into());

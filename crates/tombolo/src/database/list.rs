@@ -42,6 +42,10 @@ impl<T: DeserializeOwned> List<T> {
     }
 
     /// Appends an element. Returns the new length.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "rpush")]
     pub async fn push_back<B>(&self, element: &B) -> Result<usize, WriteError>
     where
@@ -52,6 +56,10 @@ impl<T: DeserializeOwned> List<T> {
     }
 
     /// Prepends an element. Returns the new length.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "lpush")]
     pub async fn push_front<B>(&self, element: &B) -> Result<usize, WriteError>
     where
@@ -63,6 +71,10 @@ impl<T: DeserializeOwned> List<T> {
 
     /// Removes the first element that equals `element`, as [`Table::compare_and_set`](crate::Table)
     /// compares them. Returns true if there was one. Takes time in proportion to its index.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "lrem")]
     pub async fn remove<B>(&self, element: &B) -> Result<bool, WriteError>
     where
@@ -79,12 +91,20 @@ impl<T: DeserializeOwned> List<T> {
     }
 
     /// Removes the first element and returns it. `None` if the list is empty.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "lpop")]
     pub async fn pop_front(&self) -> Result<Option<T>, WriteError> {
         self.pop(End::Left).await
     }
 
     /// Removes the last element and returns it. `None` if the list is empty.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "rpop")]
     pub async fn pop_back(&self) -> Result<Option<T>, WriteError> {
         self.pop(End::Right).await
@@ -95,6 +115,10 @@ impl<T: DeserializeOwned> List<T> {
     /// # Panics
     ///
     /// If `other` is a list of another database.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
     #[doc(alias = "lmove")]
     pub async fn move_front_to(&self, other: &List<T>) -> Result<Option<T>, WriteError> {
         assert_eq!(self.place.raw.name(), other.place.raw.name(), "a move stays in one database");
@@ -109,12 +133,20 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// In a strict database it also waits for a majority, and fails with
     /// [`WriteError::NoMajority`] only after `limit`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "blpop")]
     pub async fn wait_pop_front(&self, limit: Duration) -> Result<Option<T>, WriteError> {
         self.wait(limit, || self.pop_front()).await
     }
 
     /// Does the same as [`List::move_front_to`], and waits as [`List::wait_pop_front`] does.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
     #[doc(alias = "blmove")]
     pub async fn wait_move_front_to(
         &self,

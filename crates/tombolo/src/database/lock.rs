@@ -62,8 +62,11 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// [`WriteError`]. If the lock was taken all the same, it is released. So it is if the future
-    /// is dropped.
+    /// [`WriteError`]. If the lock was taken all the same, it is released.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call releases the lock, if it has taken it.
     pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
         let lease = lease.clamp(LEASES.0, LEASES.1);
@@ -93,6 +96,10 @@ impl Lock {
     ///
     /// As [`Lock::try_acquire`], except that the wait goes on through a change of the leader,
     /// and through a time without a majority.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call releases the lock, if it has taken it.
     pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
         let Place { raw, key, .. } = &self.place;
         let mut pause = PAUSES.0;
@@ -179,6 +186,10 @@ impl LockGuard {
     }
 
     /// Waits until the guard does not hold the lock any more.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn lost(&self) {
         let mut until = self.until.clone();
         loop {
@@ -194,6 +205,10 @@ impl LockGuard {
     /// # Errors
     ///
     /// [`WriteError`]. The lock is then free at the end of the lease at the latest.
+    ///
+    /// # Cancel safety
+    ///
+    /// The lock is also released if the call is dropped.
     pub async fn release(mut self) -> Result<bool, WriteError> {
         self.renewing.iter().for_each(AbortHandle::abort);
         let Some(holder) = &self.holder else { return Ok(false) };

@@ -55,6 +55,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     }
 
     /// Writes a value. Returns true if the name is new.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn insert<Q, W>(&self, name: &Q, value: &W) -> Result<bool, WriteError>
     where
         K: EncodesAs<Q>,
@@ -67,6 +71,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     }
 
     /// Removes a name. Returns true if it was there.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn remove<Q>(&self, name: &Q) -> Result<bool, WriteError>
     where
         K: EncodesAs<Q>,
@@ -79,6 +87,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
 impl<K: DeserializeOwned> Map<K, i64> {
     /// Adds to the number under `name`, which is 0 if there is none. Returns the sum, as
     /// [`Counter::add`](crate::Counter::add) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn add<Q>(&self, name: &Q, by: i64) -> Result<i64, WriteError>
     where
         K: EncodesAs<Q>,

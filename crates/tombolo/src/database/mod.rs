@@ -99,6 +99,10 @@ impl Database {
     /// # Errors
     ///
     /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn latest(&self) -> Result<&Self, WriteError> {
         self.raw.barrier(self.timeout).await.map(|()| self)
     }
@@ -150,6 +154,10 @@ impl Database {
 
     /// Removes whatever `key` holds. Returns true if it held something. Concurrent additions by
     /// other nodes survive.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "delete")]
     pub async fn remove(&self, key: impl AsRef<[u8]>) -> Result<bool, WriteError> {
         self.place(key).clear().await

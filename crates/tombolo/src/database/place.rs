@@ -209,18 +209,30 @@ macro_rules! handle {
             }
 
             /// Makes the key expire after `ttl`. Returns false if it holds nothing.
+            ///
+            /// # Cancel safety
+            ///
+            /// A dropped call makes its write as a whole, or not at all.
             #[doc(alias = "expire")]
             pub async fn touch(&self, ttl: std::time::Duration) -> Result<bool, crate::WriteError> {
                 self.place.expire(tombolo_data::Expiry::In(ttl)).await
             }
 
             /// Removes the expiry of the key. Returns false if it holds nothing.
+            ///
+            /// # Cancel safety
+            ///
+            /// A dropped call makes its write as a whole, or not at all.
             pub async fn persist(&self) -> Result<bool, crate::WriteError> {
                 self.place.expire(tombolo_data::Expiry::Default).await
             }
 
             /// Removes the key, whatever it holds. Returns false if it held nothing. Concurrent
             /// additions by other nodes survive.
+            ///
+            /// # Cancel safety
+            ///
+            /// A dropped call makes its write as a whole, or not at all.
             pub async fn clear(&self) -> Result<bool, crate::WriteError> {
                 self.place.clear().await
             }

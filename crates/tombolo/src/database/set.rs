@@ -40,6 +40,10 @@ impl<T: DeserializeOwned> Set<T> {
     }
 
     /// Adds a member. Returns true if it is new.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn insert<B>(&self, member: &B) -> Result<bool, WriteError>
     where
         T: EncodesAs<B>,
@@ -49,6 +53,10 @@ impl<T: DeserializeOwned> Set<T> {
     }
 
     /// Removes a member. Returns true if it was there.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
     where
         T: EncodesAs<B>,

@@ -99,6 +99,10 @@ impl<T: DeserializeOwned> SortedSet<T> {
     }
 
     /// Adds a member, or writes its score. Returns true if the member is new.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn insert<B>(&self, member: &B, score: f64) -> Result<bool, WriteError>
     where
         T: EncodesAs<B>,
@@ -109,6 +113,10 @@ impl<T: DeserializeOwned> SortedSet<T> {
 
     /// Adds to the score of a member, which begins at 0. Returns the sum, as
     /// [`Counter::add`](crate::Counter::add) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn add<B>(&self, member: &B, by: f64) -> Result<f64, WriteError>
     where
         T: EncodesAs<B>,
@@ -121,6 +129,10 @@ impl<T: DeserializeOwned> SortedSet<T> {
     }
 
     /// Removes a member. Returns true if it was there.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
     where
         T: EncodesAs<B>,

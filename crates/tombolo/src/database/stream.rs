@@ -65,6 +65,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Does the same as [`Stream::after`], but waits for an entry for at most `limit`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn wait_after(
         &self,
         id: StreamId,
@@ -79,6 +83,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Adds an entry with these fields, of which there must be at least one. Returns its id.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xadd")]
     pub async fn push<'f, Q, B>(
         &self,
@@ -94,30 +102,51 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Removes an entry. Returns true if it was there.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xdel")]
     pub async fn remove(&self, id: StreamId) -> Result<bool, WriteError> {
         self.change(Edit::RemoveEntry(id)).await
     }
 
     /// Removes all entries but the last `count`. Returns the number of those that it has removed.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xtrim")]
     pub async fn trim(&self, count: usize) -> Result<usize, WriteError> {
         self.change(Edit::TrimEntries(count)).await
     }
 
     /// Creates a group that begins with the first entry. Returns false if it exists already.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xgroup")]
     pub async fn create_group(&self, group: &str) -> Result<bool, WriteError> {
         self.change(Edit::CreateGroup(group.into())).await
     }
 
     /// Removes a group with its pending entries. Returns true if it was there.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn remove_group(&self, group: &str) -> Result<bool, WriteError> {
         self.change(Edit::RemoveGroup(group.into())).await
     }
 
     /// Gives `consumer` up to `count` entries that the group has not delivered yet. They are
     /// pending from then on, also if the call fails meanwhile.
+    ///
+    /// # Cancel safety
+    ///
+    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
+    /// call with the same arguments. After that, they must be claimed.
     #[doc(alias = "xreadgroup")]
     pub async fn deliver(
         &self,
@@ -131,6 +160,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
 
     /// Does the same as [`Stream::deliver`], and waits as
     /// [`List::wait_pop_front`](crate::List::wait_pop_front) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
+    /// call with the same arguments. After that, they must be claimed.
     pub async fn wait_deliver(
         &self,
         group: &str,
@@ -148,6 +182,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     /// Gives `consumer` up to `count` pending entries that were delivered at least `idle` ago. Call
     /// this now and then, for the entries of consumers that have ended. Takes time in proportion to
     /// the number of pending entries.
+    ///
+    /// # Cancel safety
+    ///
+    /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
+    /// call with the same arguments. After that, they must be claimed.
     #[doc(alias = "xautoclaim")]
     pub async fn claim(
         &self,
@@ -161,6 +200,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xack")]
     pub async fn acknowledge(&self, group: &str, id: StreamId) -> Result<bool, WriteError> {
         self.change(Edit::Acknowledge(group.into(), id)).await

@@ -43,6 +43,11 @@ impl Database {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
     pub async fn transaction<R, E: From<WriteError>>(
         &self,
         mut run: impl FnMut(&mut DatabaseTransaction<'_, '_>) -> Result<R, E>,

@@ -19,6 +19,10 @@ impl<T: DeserializeOwned> Value<T> {
     }
 
     /// Writes the value, in place of whatever the key holds and of its expiry.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "set")]
     pub async fn insert<B>(&self, value: &B) -> Result<(), WriteError>
     where
@@ -31,6 +35,10 @@ impl<T: DeserializeOwned> Value<T> {
 
     /// Has the leader write the value if the key holds nothing. Returns false if it holds
     /// something.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "setnx")]
     pub async fn insert_new<B>(&self, value: &B) -> Result<bool, WriteError>
     where

@@ -129,6 +129,10 @@ impl<'n> Admin<'n> {
     ///
     /// [`AdminError::Cluster`]: the group has a majority, a linked node has a longer log, or this
     /// node has none on its disk.
+    ///
+    /// # Cancel safety
+    ///
+    /// The work goes on if the call is dropped.
     pub async fn recover(self) -> Result<String, AdminError> {
         self.node.handle.strict.recover().await.map_err(AdminError::Cluster)
     }
@@ -147,6 +151,10 @@ impl<'n> Admin<'n> {
     /// # Errors
     ///
     /// The error of the disk. The previous snapshot stays.
+    ///
+    /// # Cancel safety
+    ///
+    /// The work goes on if the call is dropped.
     pub async fn save(self, table: &str) -> std::io::Result<()> {
         let Some(keeper) = &self.node.snapshots else { return Ok(()) };
         let table = table.to_owned();

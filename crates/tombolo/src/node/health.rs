@@ -87,6 +87,10 @@ impl Node {
     /// # Errors
     ///
     /// [`PingError`]: `node` is not linked, or the link went down before the answer came.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn ping(&self, node: &str) -> Result<Duration, PingError> {
         let failed = || self.ping_error(vec![node.to_owned()]);
         let link = self.engine().mesh.named(node).ok_or_else(failed)?;
@@ -109,6 +113,10 @@ impl Node {
     ///
     /// [`PingError`] names the nodes that are missing after `timeout`. The writes go on
     /// replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn ping_all(&self, timeout: Duration) -> Result<(), PingError> {
         let engine = self.engine();
         let called = Instant::now();
@@ -162,6 +170,10 @@ impl Node {
     /// # Errors
     ///
     /// [`NotReady`] lists what is missing after `timeout`, or says that the node has stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn wait_for_ready(&self, timeout: Duration) -> Result<(), NotReady> {
         self.wait_until(timeout, || self.missing()).await
     }
@@ -191,6 +203,10 @@ impl Node {
     ///
     /// [`NotReady`] names the members that are up after `timeout`, or says that the node has
     /// stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn wait_for_members(&self, count: usize, timeout: Duration) -> Result<(), NotReady> {
         let missing = || {
             let others = self.other_nodes();

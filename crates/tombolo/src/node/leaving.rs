@@ -23,6 +23,10 @@ impl Node {
     /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
     /// That can happen right after a split. It also waits until the values of dropped pops are
     /// back, and until its published messages have arrived, for at most 15 s each.
+    ///
+    /// # Cancel safety
+    ///
+    /// The node goes on leaving if the call is dropped. Another call waits for the end.
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
@@ -112,6 +116,10 @@ impl Node {
 
     /// Waits until the node has stopped, and returns the reason. If the node [leaves](Node::leave),
     /// that includes its last snapshots.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn stopped(&self) -> StopReason {
         let mut stopped = self.engine().stopped.subscribe();
         let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());

@@ -171,6 +171,10 @@ impl Node {
     ///
     /// [`CreateError`]: the cluster declares the table differently, `name` is not valid, the
     /// node is shut out of its cluster, or it stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn table<K, V>(&self, name: &str) -> Result<Table<K, V>, CreateError>
     where
         K: Serialize + DeserializeOwned,
@@ -204,6 +208,10 @@ impl Node {
     ///
     /// As [`Node::table`]; also if the declaration is invalid or of a bag, which [`Node::bag_with`]
     /// opens.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn table_with<K, V>(
         &self,
         name: &str,
@@ -227,6 +235,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn records<R: Record>(&self, name: &str) -> Result<Records<R>, CreateError> {
         self.records_with(name, Declaration::default()).await
     }
@@ -236,6 +248,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table_with`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn records_with<R: Record>(
         &self,
         name: &str,
@@ -251,6 +267,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`]. The declaration only mismatches if the table takes no collections.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn database(&self, name: &str) -> Result<Database, CreateError> {
         self.open_database(name, None).await
     }
@@ -261,6 +281,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::database`]; also if the cluster has the database with another consistency.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn database_with(
         &self,
         name: &str,
@@ -294,6 +318,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn bag<K, V>(&self, name: &str) -> Result<Bag<K, V>, CreateError>
     where
         K: Serialize + DeserializeOwned,
@@ -307,6 +335,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`]; also if the declaration is invalid, or not of a bag.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn bag_with<K, V>(
         &self,
         name: &str,
@@ -333,6 +365,10 @@ impl Node {
     /// # Errors
     ///
     /// As [`Node::table`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have created the table. The next call opens it.
     pub async fn raw_table_with(
         &self,
         name: &str,

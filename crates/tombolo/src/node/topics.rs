@@ -55,6 +55,10 @@ impl Node {
     /// # Errors
     ///
     /// [`SubscribeError`]: the name is too long, or the node has too many topics.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call leaves no subscription.
     pub async fn subscribe(&self, topic: impl AsRef<[u8]>) -> Result<Subscriber, SubscribeError> {
         let mut subscriber = self.subscriber(UNREAD);
         subscriber.subscribe(topic)?;

@@ -19,6 +19,10 @@ impl RawTable {
     /// # Errors
     ///
     /// [`WriteError::NoMajority`] if this node has had no leader for `timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
         if self.is_strict() {
             self.check(0)?;

@@ -186,6 +186,10 @@ impl RawTable {
     /// # Errors
     ///
     /// [`ResolveError`], which says whether the write was made.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn resolve(
         &self,
         key: &[u8],
@@ -248,6 +252,10 @@ impl RawTable {
     /// # Errors
     ///
     /// [`ResolveError`], which says whether the write was made.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;

@@ -83,6 +83,10 @@ impl RawTable {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn remote_dump(
         &self,
         node: &str,

@@ -93,6 +93,10 @@ impl KeyWatch {
     ///
     /// Of several watches that wait in one [line](KeyWatch::in_line) for a key, only the one that
     /// has waited longest is woken. The next is woken when that one is dropped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call misses no arrival, and the watch keeps its place in the line.
     pub async fn arrival(&mut self) {
         let place = self.place.take().unwrap_or_else(|| self.join());
         let place = self.place.insert(place);
@@ -119,6 +123,10 @@ impl KeyWatch {
     /// With `is_here`, this node has what the attempt was for, and the wait also ends after a short
     /// pause. The leader of an `eventual` table may lack the element, and a table that is catching
     /// up holds back the entries of streams.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call misses no arrival, and the watch keeps its place in the line.
     pub async fn next_attempt(&mut self, is_here: bool) {
         if !is_here {
             return self.arrival().await;

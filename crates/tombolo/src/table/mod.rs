@@ -173,6 +173,10 @@ impl RawTable {
     /// # Errors
     ///
     /// [`WriteError::Withdrawn`] or [`WriteError::Stopped`], if the table will never take any.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn writable(&self) -> Result<(), WriteError> {
         loop {
             // Register for the notification first, so that an opening right after the check is not
@@ -389,6 +393,10 @@ impl RawTable {
     ///
     /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
     /// on replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn acknowledged(
         &self,
         receipt: Receipt,

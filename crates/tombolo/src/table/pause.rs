@@ -89,6 +89,10 @@ impl RawTable {
     }
 
     /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn decongested(&self) {
         for part in self.parts() {
             part.congestion().eased().await;
@@ -112,6 +116,10 @@ impl RawTable {
     ///
     /// [`WriteError::Withdrawn`] if the table is dropped first, [`WriteError::Stopped`] if the node
     /// stops.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call gives up its place in the queue.
     pub async fn unpaused(&self) -> Result<impl Send + use<'_>, WriteError> {
         let turnstile = self.turnstile();
         if turnstile.is_free() {

@@ -125,6 +125,11 @@ impl RawTable {
     /// # Errors
     ///
     /// [`WriteError`]; each variant says whether the call was executed.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
     pub async fn call(
         &self,
         call: Call<'_>,
@@ -190,6 +195,11 @@ impl RawTable {
     ///
     /// The error of `run`, after which nothing is written. Or [`WriteError`]; each variant says
     /// whether the writes were made. [`Refused::Contended`] if the keys changed at every run.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
     pub async fn transaction<R, E: From<WriteError>>(
         &self,
         key: &[u8],
@@ -297,6 +307,11 @@ impl RawTable {
     ///
     /// [`WriteError`]; each variant says whether the operations were executed. If one of them
     /// fails, none is.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
     pub async fn write(
         &self,
         ops: &[AtomicOp],
@@ -318,11 +333,14 @@ impl RawTable {
     /// before it answers, no other one is asked. In an `eventual` table, plain writes do not ask
     /// the leader.
     ///
-    /// Dropping the future leaves the operation undone, done or under way, never half-done.
-    ///
     /// # Errors
     ///
     /// [`WriteError`]; each variant says whether the operation was executed.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
     pub async fn write_atomic(
         &self,
         op: AtomicOp,

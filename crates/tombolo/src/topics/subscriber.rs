@@ -111,13 +111,21 @@ impl Subscriber {
     /// Waits until all nodes in reach know this subscriber's topics. Messages that those nodes
     /// publish afterwards are delivered. A node that stands still is waited for until its links are
     /// given up. If one stays in reach and does not answer for 15 s, the subscriber is cut off.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn settled(&self) {
         if timer::timeout(SETTLING, self.topics.settled()).await.is_err() {
             self.inbox.interrupt();
         }
     }
 
-    /// Returns the next message, or `None` at the end. Dropping the future loses no message.
+    /// Returns the next message, or `None` at the end.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call takes nothing out of the stream.
     pub async fn next(&mut self) -> Option<Published> {
         poll_fn(|context| self.inbox.poll(context)).await
     }
@@ -134,6 +142,10 @@ impl Subscriber {
 
     /// Resolves when the subscriber is cut off. For a program that waits for something else and
     /// does not read meanwhile.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn cut_off(&self) {
         poll_fn(|context| self.inbox.poll_cut_off(context)).await;
     }

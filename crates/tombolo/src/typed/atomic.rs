@@ -31,7 +31,6 @@ pub enum Compared<V> {
 /// an `ordered` table.
 ///
 /// The operations wait as [`Table::with_ack`] says; the timeout limits the whole operation.
-/// Dropping the future leaves the operation undone, done or under way, never half-done.
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -128,6 +127,10 @@ where
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "compare_and_swap")]
     #[doc(alias = "cas")]
     pub async fn compare_and_set<Q>(
@@ -191,6 +194,10 @@ where
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "fetch_and_update")]
     #[doc(alias = "entry")]
     pub async fn update<Q>(
@@ -213,6 +220,10 @@ where
     ///
     /// As [`Table::insert_new`], but never [`WriteError::Timeout`]: the value is returned even if a
     /// slow node still has it, because it would be lost otherwise.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call [puts its value back](crate#dropping-a-future), unless the key has a new one.
     #[doc(alias = "pop")]
     pub async fn take<Q>(&self, key: &Q) -> Result<Option<V>, WriteError>
     where
@@ -253,6 +264,10 @@ where
     ///
     /// As [`Table::insert_new`]. The records before the failed one stay changed, those after it are
     /// not changed.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call leaves the records before some point changed, and the others as they were.
     pub async fn update_all(
         &self,
         mut change: impl FnMut(&K, V) -> Option<V>,

@@ -192,6 +192,10 @@ where
     ///
     /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write goes on
     /// replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn wait(
         &self,
         receipt: Receipt,
@@ -303,6 +307,10 @@ where
     /// # Errors
     ///
     /// [`DumpError`]; each variant says what to do.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         self.table.remote_dump(node).await
     }

@@ -118,12 +118,13 @@ where
     /// Writes the batch, and waits until the nodes that the table's [`Ack`] asks for have it. If
     /// the table is still being filled or is paused, the write waits for that first.
     ///
-    /// Nothing happens before the future is polled. Dropping it after that leaves all of the batch
-    /// written, or none.
-    ///
     /// # Errors
     ///
     /// [`WriteError`]; each variant says whether the batch was written.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call makes its write as a whole, or not at all.
     pub async fn write(self) -> Result<Acked, WriteError> {
         let table = self.raw.table();
         if table.is_ordered() {

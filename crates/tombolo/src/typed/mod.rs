@@ -125,6 +125,10 @@ impl<K, V> Table<K, V> {
     /// # Errors
     ///
     /// [`WriteError::NoMajority`] after the timeout of writes, or another error of a write.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn latest(&self) -> Result<&Self, WriteError> {
         self.raw.barrier(self.timeout).await.map(|()| self)
     }

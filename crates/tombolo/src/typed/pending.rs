@@ -80,6 +80,8 @@ where
 /// The write owns its data, so it can be awaited in place, sent to another task, or joined with
 /// others.
 ///
+/// # Cancel safety
+///
 /// - Nothing happens until the write is polled.
 /// - The write first waits if the table is paused or still being filled. Waiting writers proceed in
 ///   arrival order. If the write is dropped or times out before its turn, nothing is changed.
@@ -87,6 +89,8 @@ where
 ///   after that, it still takes effect and goes on replicating.
 /// - In an `ordered` table the leader applies it instead. A write that is dropped meanwhile takes
 ///   effect as a whole, or not at all.
+///
+/// # Acknowledgements
 ///
 /// The write uses the table's acknowledgement settings
 /// ([`Table::with_ack`](crate::Table::with_ack)), unless [`Write::ack`] or [`Write::timeout`] says
@@ -180,7 +184,7 @@ impl<T> Future for Write<T> {
     }
 }
 
-/// A [`Write`] of values, whose expiry can be set.
+/// A [`Write`] of values, whose expiry can be set. It is as [safe to drop](Write#cancel-safety).
 ///
 /// Each node hides a record by itself from its expiry on; nothing is sent for that.
 ///

@@ -236,6 +236,10 @@ where
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<(K, V)>, DumpError> {
         let records = self.raw.remote_dump(node, self.timeout).await?;
         Ok(self.codec.pairs(&records))

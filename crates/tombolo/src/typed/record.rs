@@ -94,6 +94,10 @@ impl<R: Record> Records<R> {
     /// # Errors
     ///
     /// As [`Table::latest`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn latest(&self) -> Result<&Self, WriteError> {
         self.table.latest().await.map(|_| self)
     }
@@ -209,6 +213,10 @@ impl<R: Record> Records<R> {
     /// # Errors
     ///
     /// [`DumpError`]; each variant says what to do.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn remote_dump(&self, node: &str) -> Result<Vec<R>, DumpError> {
         let records = self.table.remote_dump(node).await?;
         Ok(records.into_iter().map(|(_, record)| record).collect())

@@ -292,6 +292,10 @@ where
     ///
     /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write goes on
     /// replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
     pub async fn wait(
         &self,
         receipt: Receipt,

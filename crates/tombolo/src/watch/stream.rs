@@ -124,8 +124,11 @@ impl Watch {
         self
     }
 
-    /// Returns the next event, or `None` once the node has ended or the table was dropped. Dropping
-    /// the future loses no event.
+    /// Returns the next event, or `None` once the node has ended or the table was dropped.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call takes nothing out of the stream.
     pub async fn next(&mut self) -> Option<WatchEvent> {
         std::future::poll_fn(|context| self.poll(context)).await
     }

@@ -38,13 +38,16 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch: self.watch.with_prompt_expiry(), ..self }
     }
 
-    /// Returns the next event, or `None` once the node has ended. Dropping the future loses no
-    /// event.
+    /// Returns the next event, or `None` once the node has ended.
     ///
     /// # Errors
     ///
     /// [`DecodeError`] if a record is not a `(K, V)`. The error has the key, and the watch
     /// continues after it.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call takes nothing out of the stream.
     pub async fn next(&mut self) -> Option<Result<WatchEvent<K, V>, DecodeError>> {
         let event = self.watch.next().await?;
         Some(self.decode(event))

@@ -6,6 +6,7 @@ mod backups;
 mod batches;
 mod beginning;
 mod busy;
+mod cancelling;
 #[cfg(feature = "tls")]
 mod certificates;
 mod cleaning;
@@ -19,6 +20,7 @@ mod dropping;
 mod dumps;
 mod encodings;
 mod encryption;
+mod executors;
 mod fragments;
 mod handles;
 mod healing;

@@ -180,3 +180,9 @@ async fn the_records_of_a_node_that_goes_down_are_removed() {
     nodes[2].leave().await;
     until("only n2 is left", || tables[0].dump() == [("n2".to_owned(), 1)]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worker_that_drops_its_futures_gets_every_job_of_a_strict_queue() {
+    let (_dir, _nodes, databases) = trio().await;
+    crate::cancelling::work_impatiently(&databases[1]).await;
+}
