@@ -38,10 +38,8 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     prepare(root, &copy)?;
     // A core that is broken already would seem to catch every mutant.
     ensure!(simulate(&copy, 100, &[])?.is_none(), "an invariant is broken without any mutant");
-    for of_streams in [false, true] {
-        if chosen.iter().any(|mutant| mutant.seeds == 0 && is_of_streams(mutant) == of_streams) {
-            ensure!(test(&copy, of_streams)?.is_none(), "a test fails without any mutant");
-        }
+    if chosen.iter().any(|mutant| mutant.seeds == 0) {
+        ensure!(test(&copy)?.is_none(), "a test fails without any mutant");
     }
     println!("{:<62} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
     let mut survivors = 0;
@@ -143,7 +141,7 @@ fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, Str
     let file = copy.join(path_of(mutant));
     fs::write(&file, original.replace(mutant.right, mutant.wrong))?;
     let caught = match mutant.seeds {
-        0 => test(copy, is_of_streams(mutant)),
+        0 => test(copy),
         seeds if is_of_streams(mutant) => simulate(copy, seeds, &WITH_STREAMS),
         seeds => simulate(copy, seeds, &[]),
     };
@@ -177,16 +175,16 @@ fn original(root: &Path, mutant: &Mutant) -> Result<String> {
     Ok(original)
 }
 
-/// Runs the core's tests, or the scenarios of streams. Returns the first that failed.
-fn test(copy: &Path, of_streams: bool) -> Result<Option<(u64, String)>> {
-    if of_streams {
-        let scenarios = ["tombolo-sim", "--profile=simulate", "--test=scenarios", "streams::"];
-        return test_one(copy, &scenarios);
-    }
+/// Runs the core's tests and the simulator's scenarios. Returns the first that failed.
+fn test(copy: &Path) -> Result<Option<(u64, String)>> {
     // One after the other, so that the slow ones are only built if the others pass.
-    let targets = ["--lib", "--test=rules", "--test=laws"];
-    let failed = |target| test_one(copy, &["tombolo-core", target]).transpose();
-    targets.into_iter().find_map(failed).transpose()
+    let targets = [
+        ["tombolo-core", "--lib"],
+        ["tombolo-core", "--test=rules"],
+        ["tombolo-sim", "--test=scenarios"],
+        ["tombolo-core", "--test=laws"],
+    ];
+    targets.iter().find_map(|target| test_one(copy, target).transpose()).transpose()
 }
 
 /// Runs tests. `chosen` is the name of their package, and further arguments of `cargo test`.
@@ -220,7 +218,7 @@ fn simulate(copy: &Path, seeds: u64, choice: &[&str]) -> Result<Option<(u64, Str
         bail!("it does not build:\n{}", String::from_utf8_lossy(&built.stderr));
     }
     let run = Command::new(copy.join("target/simulate/tombolo-sim"))
-        .args(["--seeds", &seeds.to_string()])
+        .args(["--first", "1", "--seeds", &seeds.to_string()])
         .args(choice)
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);

@@ -5,6 +5,7 @@ use crate::run::{Outcome, run_seed};
 use crate::sight::SIGHTS;
 use crate::world::Counts;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,9 +14,9 @@ use std::time::Instant;
 /// Usage text of the command.
 pub const USAGE: &str = "\
 simulate [--seeds N] [--first SEED] [--every E] [--steps K] [--threads T] [--keep-going yes|no]
-    plays N schedules (default 2000) from seed SEED (default 1) on, E seeds apart (default 1);
-    stops at a violation unless told to keep going. The multiples of 4 have a database,
-    and 2, 18, 34 and so on have streams
+    plays N schedules (default 2000) from seed SEED (default: a random one) on, E seeds apart
+    (default 1); stops at a violation unless told to keep going. The multiples of 4 have a
+    database, and 2, 18, 34 and so on have streams
 simulate --seed S [--steps K]
     plays one schedule and prints everything that happened in it";
 
@@ -68,7 +69,8 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut parsed = Arguments {
         seeds: 2000,
-        first: 1,
+        // Only new seeds find new faults. 48 bits are enough for runs that never overlap.
+        first: RandomState::new().hash_one(()) >> 16,
         every: 1,
         one: None,
         steps: STEPS,
@@ -96,6 +98,8 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
 }
 
 fn sweep(arguments: &Arguments) -> ExitCode {
+    let Arguments { first, seeds, every, steps, .. } = arguments;
+    println!("playing --first {first} --seeds {seeds} --every {every} --steps {steps}");
     let begun = Instant::now();
     // Threads take single seeds, because schedules differ much in length.
     let next = AtomicU64::new(arguments.first);
@@ -157,6 +161,8 @@ impl Totals {
     fn note(&mut self, outcome: &Outcome) {
         self.counts.add(&outcome.counts);
         if let Some(failure) = &outcome.failure {
+            // A long run may be ended before its report.
+            println!("seed {} fails: {}", outcome.seed, failure.violation.invariant);
             self.broken.entry(failure.violation.invariant).or_default().insert(outcome.seed);
         }
     }

@@ -45,6 +45,7 @@ impl World {
             met: BTreeMap::new(),
             joined: false,
             joined_peers: BTreeMap::new(),
+            checked: BTreeMap::new(),
             superseded: false,
             may_hold: false,
             dropped: BTreeSet::new(),
@@ -225,7 +226,11 @@ impl World {
             }
             Notice::Synced { table, peer, .. } => {
                 self.counts.syncs += 1;
-                let open = self.procs[self.by_incarnation[&peer]].writable.contains(&table);
+                let peer = self.by_incarnation[&peer];
+                // The peer may have dropped its open copy since it sent the response.
+                let were_open = self.procs[process].joined_peers.get(&peer);
+                let open = were_open.is_some_and(|tables| tables.contains(&table))
+                    || self.procs[peer].writable.contains(&table);
                 let truth = self.procs[process].truth.entry(table).or_default();
                 truth.synced = true;
                 truth.synced_open |= open;

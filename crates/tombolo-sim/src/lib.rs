@@ -44,6 +44,7 @@ mod sight;
 mod snapshots;
 mod store;
 mod stream_clients;
+mod summary;
 mod tables;
 mod trace;
 mod violation;

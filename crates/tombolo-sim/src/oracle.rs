@@ -1,6 +1,7 @@
 //! The oracle: the simulator's own record of all writes, which the core never reads.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use foldhash::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
     Declaration, Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Stamp,
     TableId, VersionVector,

@@ -2,6 +2,7 @@
 
 use crate::oracle::{Op, Truth};
 use crate::requests::{ReceivedRequest, UnansweredRequest};
+use crate::summary::Summary;
 use crate::tables::{SimTable, SimTables};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Incarnation, Met, Node, NodeId, Store, TableId, VersionVector};
@@ -32,6 +33,8 @@ pub struct Process {
     pub fan_out: BTreeSet<(TableId, usize)>,
     /// The simulator's own record of each table.
     pub truth: BTreeMap<TableId, Truth>,
+    /// The summary of each table at the last check of its records.
+    pub(crate) checked: BTreeMap<TableId, Summary>,
     /// True after discovery has returned addresses.
     pub discovered: bool,
     /// The outcome of the last dial to each node.

@@ -14,13 +14,15 @@ pub struct SimStore {
     reference: BTreeStore,
     /// False if the core walks the reference store, which takes several steps even for a few keys.
     walks_shipped: bool,
+    /// Number of changes so far.
+    pub(crate) changes: u64,
 }
 
 impl SimStore {
     /// Returns an empty store, and the handle by which transactions read it.
     pub(crate) fn open(walks_shipped: bool) -> (SimStore, Reader) {
         let (shipped, reader) = Records::open(Order::Hashed, 0);
-        (SimStore { shipped, reference: BTreeStore::default(), walks_shipped }, reader)
+        (SimStore { shipped, reference: BTreeStore::default(), walks_shipped, changes: 0 }, reader)
     }
 
     /// Calls `see` with every entry of the reference store.
@@ -55,6 +57,7 @@ impl Store for SimStore {
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
         self.shipped.replace(key, gone, new);
         self.reference.replace(key, gone, new);
+        self.changes += 1;
     }
 
     fn begin(&mut self) {

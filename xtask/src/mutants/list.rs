@@ -11,8 +11,8 @@ mod tables;
 pub(super) struct Mutant {
     /// Description of the change, with the number of the rule.
     pub(super) name: &'static str,
-    /// Number of seeds within which the simulator must catch the mutant. 0 if the core's tests have
-    /// to catch it, because the simulator's schedules do not show the mistake, or too seldom.
+    /// Number of seeds within which the simulator must catch the mutant. 0 if a scenario or a test
+    /// of the core has to catch it, because random schedules show the mistake too seldom, or never.
     pub(super) seeds: u64,
     /// File to change, in the source of the core. That of a mutant whose name begins with `data:`
     /// or `store:` is in the source of that crate; `stream:` is like `data:`.

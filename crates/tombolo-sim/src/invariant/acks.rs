@@ -4,7 +4,8 @@
 //! the peer has applied it. Once every link has acknowledged a write, it has been applied by every
 //! peer that was linked at the time of the write, and is still linked through the same link.
 
-use super::{Checked, View, Violation};
+use super::{Checked, Violation};
+use crate::process::Process;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, Incarnation, TableId};
@@ -16,12 +17,16 @@ pub(super) struct Acknowledged {
     done_up_to: u64,
 }
 
-pub(super) fn check(world: &World, view: &View<'_>) -> Result<Acknowledged, Violation> {
-    let me = view.process.incarnation;
-    let truth = view.process.truth.get(&view.table);
+pub(super) fn check(
+    world: &World,
+    process: &Process,
+    id: TableId,
+) -> Result<Acknowledged, Violation> {
+    let me = process.incarnation;
+    let truth = process.truth.get(&id);
     let mut told = Acknowledged { held_up_to: BTreeMap::new(), held: Vec::new(), done_up_to: 0 };
-    let last = view.process.look(view.table, |t| t.last_written()).unwrap_or(0);
-    view.process.look(view.table, |table| {
+    let last = process.look(id, |t| t.last_written()).unwrap_or(0);
+    process.look(id, |table| {
         for (peer, contact) in table.contacts() {
             let before = truth.and_then(|truth| truth.held_up_to.get(&peer)).copied();
             let mut up_to = before.unwrap_or(0);
@@ -39,12 +44,11 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Result<Acknowledged, Viol
     });
     for (dot, peer) in &told.held {
         let holder = world.by_incarnation[peer];
-        if !world.procs[holder].has(view.table, *dot) {
+        if !world.procs[holder].has(id, *dot) {
             let slot = world.procs[holder].slot;
             let text = format!("{dot:?} counts as held by n{slot}, which never took it in");
-            let mut violation = view.violation("acknowledgements are honest", text);
-            violation.slots.push(slot);
-            return Err(violation);
+            let slots = vec![process.slot, slot];
+            return Err(Violation { invariant: "acknowledgements are honest", slots, text });
         }
     }
     Ok(told)

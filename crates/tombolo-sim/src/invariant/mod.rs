@@ -42,6 +42,7 @@ pub(crate) use whole::check_lost;
 use crate::oracle::{Log, Op};
 use crate::process::Process;
 use crate::sight::Sight;
+use crate::summary::Summary;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Entry, TableId, VersionVector};
@@ -100,8 +101,6 @@ impl<'a> View<'a> {
 /// Checks the processes that have changed since the last call.
 pub fn check(world: &mut World) -> Checked {
     let dirty: Vec<usize> = std::mem::take(&mut world.dirty).into_iter().collect();
-    // A table without any write has no log yet.
-    let empty = Log::default();
     for process in dirty {
         // An ended process serves no reader, and its memory is gone.
         if !world.procs[process].alive {
@@ -110,37 +109,52 @@ pub fn check(world: &mut World) -> Checked {
         memory::check(world, process)?;
         dropped::check(world, process)?;
         for table in world.procs[process].node.tables().ids() {
-            let log = world.oracle.logs.get(&table).unwrap_or(&empty);
-            let view = View::of(world, process, table, log);
-            bookkeeping::check(&view)?;
-            zombie::check(&view)?;
-            removed_ahead::check(&view)?;
-            hide::check(&view)?;
-            // Count the hidden records only further below, because `view` borrows the world until
-            // then.
-            let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
-            paused::check(&view)?;
-            loss::check(world, &view)?;
-            whole::check(world, &view)?;
-            // An older write of a forgotten member may win over a delete (rule 7).
-            if !world.config.forgetting {
-                newest_wins::check(&view)?;
-            }
-            let lives = dead_for_ever::check(&view)?;
-            let told = acks::check(world, &view)?;
-            let banished = hide::banished(&view, &lives);
-            if banished {
-                world.sight(Sight::Banished);
-            }
-            if hidden > 0 {
-                world.sight(Sight::Hidden);
-            }
-            // Record the new state last, because the checks above compare with the state at the
-            // previous check.
-            dead_for_ever::remember(world, process, table, lives);
+            check_records(world, process, table)?;
+            let told = acks::check(world, &world.procs[process], table)?;
             acks::remember(world, process, table, told)?;
         }
     }
+    Ok(())
+}
+
+/// Checks the records of a table, unless nothing has changed since the last check.
+fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
+    let me = &mut world.procs[process];
+    let applied = me.truth.get(&table).map_or(0, |truth| truth.applied.len());
+    let summary = Summary::of(&me.node, table, applied).expect("the process has the table");
+    if me.checked.get(&table) == Some(&summary) {
+        return Ok(());
+    }
+    me.checked.insert(table, summary);
+    // A table without any write has no log yet.
+    let empty = Log::default();
+    let log = world.oracle.logs.get(&table).unwrap_or(&empty);
+    let view = View::of(world, process, table, log);
+    bookkeeping::check(&view)?;
+    zombie::check(&view)?;
+    removed_ahead::check(&view)?;
+    hide::check(&view)?;
+    // Count the hidden records only further below, because `view` borrows the world until
+    // then.
+    let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
+    paused::check(&view)?;
+    loss::check(world, &view)?;
+    whole::check(world, &view)?;
+    // An older write of a forgotten member may win over a delete (rule 7).
+    if !world.config.forgetting {
+        newest_wins::check(&view)?;
+    }
+    let lives = dead_for_ever::check(&view)?;
+    let banished = hide::banished(&view, &lives);
+    if banished {
+        world.sight(Sight::Banished);
+    }
+    if hidden > 0 {
+        world.sight(Sight::Hidden);
+    }
+    // Record the new state last, because the checks above compare with the state at the
+    // previous check.
+    dead_for_ever::remember(world, process, table, lives);
     Ok(())
 }
 

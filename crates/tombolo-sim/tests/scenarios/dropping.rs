@@ -50,3 +50,23 @@ fn a_drop_reaches_nodes_that_only_a_third_one_links() {
          whole",
     );
 }
+
+#[test]
+fn a_node_is_filled_by_a_peer_that_drops_the_table_after_its_response() {
+    scenario(
+        2,
+        "start 0
+         wait 200
+         put 0 a old
+         start 1
+         link 0 1
+         come 1 0 ended
+         drop 0
+         hold 0 1 messages 100 \n hold 0 1 control 100
+         rest
+         open 1
+         expect 1 a old
+         whole
+         gone 1",
+    );
+}

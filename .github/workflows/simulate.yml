@@ -1,0 +1,15 @@
+# `./test` always plays the same seeds. This plays new ones every night; its log names the first.
+name: simulate
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  simulate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask simulate --seeds 200000 --keep-going yes

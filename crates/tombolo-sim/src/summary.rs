@@ -1,0 +1,48 @@
+//! The summary of a table, which tells if its records must be checked again.
+
+use crate::tables::SimTables;
+use std::collections::BTreeSet;
+use tombolo_core::{Incarnation, Node, TableId, VersionVector};
+
+/// Everything about a table by which an invariant on its records can begin to fail. Most steps
+/// change none of it.
+///
+/// The passing of time and the writes of other processes are left out: they only add reasons for a
+/// record to be gone.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Summary {
+    seen: VersionVector,
+    /// Changes of the store, and the counters that the core keeps beside it.
+    counts: ([u64; 3], [usize; 5]),
+    /// Number of ops that were applied.
+    applied: usize,
+    is_whole: bool,
+    is_catching_up: bool,
+    is_finishing: bool,
+    /// The owners that are up, if the table hides the others.
+    up: Option<BTreeSet<Incarnation>>,
+}
+
+impl Summary {
+    pub(crate) fn of(node: &Node<SimTables>, table: TableId, applied: usize) -> Option<Summary> {
+        let up = node.tables().hides(table).then(|| node.members().up());
+        node.tables().look(table, |t| Summary {
+            seen: t.seen(),
+            counts: (
+                [t.store().changes, t.fingerprint(), t.hidden()],
+                [
+                    t.len(),
+                    t.tombstones(),
+                    t.sibling_keys(),
+                    t.alarms(),
+                    t.origins().removed_ahead_len(),
+                ],
+            ),
+            applied,
+            is_whole: t.is_whole(),
+            is_catching_up: t.is_catching_up(),
+            is_finishing: t.contacts().any(|(peer, _)| t.is_finishing(peer)),
+            up,
+        })
+    }
+}
