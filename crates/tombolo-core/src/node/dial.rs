@@ -85,6 +85,12 @@ impl Dial {
         self.discovered || self.advertised
     }
 
+    /// True if a link to `peer` counts as one to this address. The owner may still be an earlier
+    /// process of the peer. If it is a later one, that process has yet to be dialled.
+    fn leads_to(&self, peer: &NodeId) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.name == peer.name && !owner.supersedes(peer))
+    }
+
     /// True if a cluster may be behind the address, so that this node must not begin another.
     fn is_obstacle(&self, me: &NodeId, rule: &BeginRule, now: Millis) -> bool {
         let long = rule.after.is_some_and(|after| now.since(self.met_process) >= after);
@@ -192,7 +198,7 @@ impl Dials {
 
     pub(super) fn linked(&mut self, peer: &NodeId) {
         for dial in self.addresses.values_mut() {
-            if dial.owner.as_ref().is_some_and(|owner| owner.name == peer.name) {
+            if dial.leads_to(peer) {
                 dial.linked = true;
                 dial.reconnect = None;
                 dial.pause = self.pause.0;
@@ -203,11 +209,7 @@ impl Dials {
     }
 
     pub(super) fn unlinked(&mut self, peer: &NodeId, now: Millis) {
-        // Match by name, as `linked` does: the owner of the address may still be an earlier process
-        // of the peer.
-        let was_there = |owner: &NodeId| owner.name == peer.name && !owner.supersedes(peer);
-        let dials = self.addresses.values_mut();
-        for dial in dials.filter(|dial| dial.owner.as_ref().is_some_and(was_there)) {
+        for dial in self.addresses.values_mut().filter(|dial| dial.leads_to(peer)) {
             dial.linked = false;
             dial.reconnect = self.reconnect;
             dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
@@ -418,6 +420,17 @@ mod tests {
         }
         let due = dials.due(Millis(0));
         assert_eq!((due.len(), &*due[0]), (1 + FORGOTTEN, "seed:1"));
+    }
+
+    #[test]
+    fn a_link_with_a_superseded_process_does_not_end_the_dialling_of_its_successor() {
+        let mut dials = Dials::new(id("me"), "me:1".to_string(), (100, 400));
+        let next = NodeId { started: id("b").started + 1, ..id("b") };
+        dials.member(&Member::unheard(next, "b:1".to_string()), Millis(0));
+        dials.linked(&id("b"));
+        dials.unlinked(&id("b"), Millis(0));
+        assert_eq!(dials.obstacles(&BeginRule::default(), Millis(0)).len(), 1);
+        assert_eq!(dials.due(Millis(1_000)), ["b:1"]);
     }
 
     #[test]

@@ -300,4 +300,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "member.id.started <= latest",
         wrong: "member.id.started <= latest.max(u64::MAX)",
     },
+    Mutant {
+        name: "1: a superseded process stands for its successor",
+        seeds: 0,
+        file: "node/dial.rs",
+        right: "if dial.leads_to(peer) {",
+        wrong: "if dial.owner.as_ref().is_some_and(|owner| owner.name == peer.name) {",
+    },
 ];
