@@ -33,6 +33,8 @@ pub struct Frame {
     bytes: usize,
     /// The time of the first tick after the arrival.
     since: Option<Millis>,
+    /// True once a sync was repeated for these ops.
+    has_repeated: bool,
 }
 
 /// One op, owned.
@@ -72,8 +74,15 @@ impl Early {
             return false;
         }
         self.bytes += bytes;
-        self.frames.push(Frame { from, ops: ops.iter().map(Op::of).collect(), bytes, since: None });
+        let ops = ops.iter().map(Op::of).collect();
+        self.frames.push(Frame { from, ops, bytes, since: None, has_repeated: false });
         true
+    }
+
+    /// Returns true if ops from `peer` wait that have arrived since the last call.
+    pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
+        let last = self.frames.iter_mut().rfind(|frame| frame.from == peer);
+        last.is_some_and(|frame| !mem::replace(&mut frame.has_repeated, true))
     }
 
     /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions

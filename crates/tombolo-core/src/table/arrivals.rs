@@ -182,6 +182,14 @@ impl<S: Store> Table<S> {
         self.early.iter()
     }
 
+    /// Returns true if the sync with `peer` that has just ended must be repeated for waiting ops:
+    /// its response may have begun before the peer had the writes that they follow.
+    ///
+    /// An op causes one repeat at most. A peer that only passes it on may lack those writes too.
+    pub fn take_repeat(&mut self, peer: Incarnation) -> bool {
+        self.early.take_repeat(peer)
+    }
+
     /// Returns true if the table holds whole transactions, each with all that it follows. Only
     /// such a state may be saved.
     pub fn is_whole(&self) -> bool {

@@ -198,3 +198,19 @@ fn a_leader_that_says_goodbye_is_released_when_it_has_answered() {
         done 2";
     scenario(3, &format!("{ORDERED}{script}"));
 }
+
+#[test]
+fn a_relay_that_lacks_what_its_ops_follow_is_not_asked_without_end() {
+    let script = "pause 1
+        overflow 1 2
+        claim 0 a 1
+        deliver 0 1 ops 1
+        resume 1 2
+        claim 0 b 2
+        rest
+        expect 2 b -
+        unpause 1
+        whole
+        expect 2 b 2";
+    scenario(3, &format!("one-step 10000 \n {ORDERED}{}{script}", shape(3, &[(0, 1), (1, 2)], 0)));
+}

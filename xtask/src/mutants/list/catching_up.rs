@@ -87,4 +87,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "self.syncs.on_late_ops(peer, &ops);",
         wrong: "",
     },
+    Mutant {
+        name: "16: a waiting op repeats its sync without end",
+        seeds: 0,
+        file: "early.rs",
+        right: "&mut frame.has_repeated, true",
+        wrong: "&mut frame.has_repeated, false",
+    },
 ];

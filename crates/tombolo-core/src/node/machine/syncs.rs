@@ -69,8 +69,7 @@ impl<T: Tables> Node<T> {
         if let Some(seq) = self.cx.catalog.with(table, |machine| machine.ack_for(peer)) {
             self.cx.effects.send(peer, Message::Ack { table, seq });
         }
-        // The response may have begun before the peer had the writes that its ops follow.
-        if self.cx.catalog.with(table, |it| it.waiting_ops().any(|(from, _)| from == peer)) {
+        if self.cx.catalog.with(table, |it| it.take_repeat(peer)) {
             self.replication.ask(&mut self.cx, now, peer, table);
         }
     }
