@@ -165,7 +165,14 @@ impl<'a> Call<'a> {
         if !is_for_me || !transaction.requires(&self.condition) {
             return Err(Refused::Changed);
         }
-        procedure(transaction, self.argument)
+        let now = transaction.start.now;
+        let answer = procedure(transaction, self.argument)?;
+        // A proposal has changed the time to that of its reads.
+        let times = [transaction.start.now, now];
+        if self.condition.has_expiring_field(transaction.records, times) {
+            return Err(Refused::Changed);
+        }
+        Ok(answer)
     }
 }
 

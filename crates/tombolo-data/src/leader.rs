@@ -31,18 +31,12 @@ impl<S: Store> Writer<'_, '_, S> {
     /// With `None`, a long request may be executed without the lock: take [`Writer::start`], pass
     /// an optimistic transaction to [`Call::run`], and both results to [`Writer::answer`].
     pub fn early_result(&self, request: &Request, call: &Call<'_>) -> Option<Served> {
-        let changed = Served::Reply(Reply::Refused(Refused::Changed));
-        let early = self.unless_executable(request);
-        early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
-    }
-
-    /// Returns the result of a request that was executed before, or must not be executed here.
-    fn unless_executable(&self, request: &Request) -> Option<Served> {
-        if self.leads() {
-            self.table.early_result(request)
-        } else {
-            Some(Served::Reply(Reply::Again))
+        if !self.leads() {
+            return Some(Served::Reply(Reply::Again));
         }
+        let changed = Served::Reply(Reply::Refused(Refused::Changed));
+        let early = self.table.early_result(request);
+        early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
     }
 
     /// Returns true if a write that the asker has not checked may concern a watched key.
@@ -66,8 +60,9 @@ impl<S: Store> Writer<'_, '_, S> {
         draft: Draft,
         answer: Result<Vec<u8>, Refused>,
     ) -> Option<Served> {
-        // The leases may have been lost while the transaction ran without the lock.
-        if let Some(served) = self.unless_executable(request) {
+        // While the transaction ran without the lock, the leases may have been lost, or a watched
+        // key may have been written.
+        if let Some(served) = self.early_result(request, call) {
             return Some(served);
         }
         let told: Arc<[u8]> = match answer {

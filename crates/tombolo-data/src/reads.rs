@@ -117,6 +117,18 @@ impl Reads {
         }
     }
 
+    /// Returns true if a field of a hash that was read expires between two times. Fingerprints miss
+    /// that: they count a field until it is removed.
+    pub(crate) fn has_expiring_field(
+        &self,
+        records: &dyn Records,
+        [one, two]: [Millis; 2],
+    ) -> bool {
+        let read = self.keys().filter(|key| self.has_read_members(key));
+        let mut found = read.filter_map(|key| records.collection(key, one.min(two)));
+        one != two && found.any(|found| found.expired(one) != found.expired(two))
+    }
+
     /// Returns true if every key holds at `now` what was read.
     pub(crate) fn hold(&self, records: &dyn Records, now: Millis) -> bool {
         let is_same = |key: &[u8], seen: &Seen| {

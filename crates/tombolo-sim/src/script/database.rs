@@ -9,8 +9,19 @@ use tombolo_core::Declaration;
 use tombolo_data::Pressure;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 9] =
-    ["database", "streams", "sealed", "full", "send", "exec", "eval", "propose", "read"];
+pub(super) const WORDS: [&str; 11] = [
+    "database",
+    "streams",
+    "calm",
+    "watch-key",
+    "sealed",
+    "full",
+    "send",
+    "exec",
+    "eval",
+    "propose",
+    "read",
+];
 
 pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if ["database", "streams"].contains(&words[0]) {
@@ -19,9 +30,17 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         world.config.tables[0] = Declaration::database(declaration(&words[1..]).consistency);
         return Ok(());
     }
+    if words[0] == "calm" {
+        world.config.calm = true;
+        return Ok(());
+    }
     let process = running(world, words[1].parse().expect("a node"));
     if words[0] == "sealed" {
         return world.wait_for_seals(process);
+    }
+    if words[0] == "watch-key" {
+        world.watch_key(process, words[2].to_string());
+        return Ok(());
     }
     if words[0] == "full" {
         world.procs[process].node.tables().pressure.set(Pressure::Over);

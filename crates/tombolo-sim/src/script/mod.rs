@@ -39,6 +39,8 @@
 //! | `send N COMMAND ; …` | a client of N sends commands of Redis; `+MS` is a time from now |
 //! | `exec`, `eval`, `propose` | as `send`: in `MULTI`, in Lua, as a program's transaction |
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
+//! | `calm` | says that no fault follows, so that an ordered database must be one Redis |
+//! | `watch-key N KEY` | sends `WATCH` for the next `exec` of N |
 //! | `full N` | puts N far beyond its memory limit |
 //! | `sealed N` | lets time pass until all sums on N are sealed, and every node knows that |
 //! | `tick N` | passes the time to N |

@@ -120,3 +120,23 @@ fn a_new_member_does_not_bring_back_an_expiry_that_another_island_has_repeated()
         ),
     );
 }
+
+#[test]
+fn a_proposal_is_refused_if_a_field_that_it_read_expires_while_it_travels() {
+    in_a_database(
+        "ordered",
+        "send 0 HSET k0 a 1 b 2 ; HPEXPIREAT k0 +10 FIELDS 1 a
+         rest
+         propose 1 HGET k0 a ; SET k1 held
+         pass 15
+         rest
+         read 0 EXISTS k1 = 0",
+    );
+}
+
+/// One `EXEC` in ten runs without the table's lock.
+#[test]
+fn a_new_expiry_of_a_watched_key_aborts_a_transaction_that_is_running() {
+    let round = "watch-key 0 k0 \n exec 0 SET k1 1 \n send 0 PEXPIREAT k0 +5000 \n wait 30 \n";
+    in_a_database("ordered", &format!("calm \n send 0 SADD k0 a \n {}", round.repeat(60)));
+}
