@@ -4,6 +4,7 @@ use crate::encoding::{Lifetime, PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
+use crate::markers;
 use crate::records::Records;
 use crate::rules::{Order, Pressure};
 use crate::subject::{StreamPart, Subject};
@@ -150,6 +151,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         assert!(draft.start.room.is_some(), "a transaction that only reads has no commit");
         self.reserve(&draft);
         let Draft { start, mut writes, meter: _until_written, .. } = draft;
+        markers::narrow(&mut writes, self.table, self.records, start.now);
         self.repeat_lifetimes(&mut writes);
         let written = self.write_draft(&writes, start.now, request);
         writes.clear();

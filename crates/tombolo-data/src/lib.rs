@@ -28,6 +28,7 @@ mod leader;
 mod leftovers;
 mod list;
 mod logged;
+mod markers;
 mod members;
 mod meter;
 mod operation;

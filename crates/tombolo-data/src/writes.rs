@@ -316,6 +316,21 @@ impl Writes {
         }
     }
 
+    /// Withdraws the new `record` of a transaction that has ended. Writes to other records of
+    /// collections take its place in the order: each a value, or `None` for a delete.
+    pub(crate) fn substitute(&mut self, record: &[u8], others: &[(Vec<u8>, Option<Vec<u8>>)]) {
+        let at = self.records.find(record).expect("the record was written");
+        let before = self.records.len();
+        self.set(record, true, Kind::Delete, &[], None);
+        for (other, value) in others {
+            let kind = if value.is_some() { Kind::Put(None) } else { Kind::Delete };
+            self.set(other, true, kind, value.as_deref().unwrap_or_default(), None);
+        }
+        self.order.extend(self.order.len()..before);
+        let place = self.order.iter().position(|it| *it == at).expect("each record has a place");
+        self.order.splice(place..place, before..self.records.len());
+    }
+
     /// Returns the string that was put under `record`, for a change of `part` in place. It is
     /// filled with zeros up to the end of that part.
     pub(crate) fn patch(&mut self, record: &[u8], part: Range<usize>) -> Option<&mut [u8]> {

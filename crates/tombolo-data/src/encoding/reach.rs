@@ -4,7 +4,7 @@
 //! it removes what the deleter saw, and nothing that was written concurrently.
 
 use super::{PartKey, Sum};
-use tombolo_core::{EntryRef, Incarnation, Stamp};
+use tombolo_core::{Dot, EntryRef, Incarnation, Stamp};
 
 /// For each origin, its latest write to the members of one collection.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,6 +44,11 @@ impl Reach {
     /// Returns true if the reach covers nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The last dot of each origin that the reach covers.
+    pub(crate) fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.0.iter().map(|it| Dot { origin: it.origin, seq: it.seq })
     }
 
     fn of(&self, origin: Incarnation) -> Latest {

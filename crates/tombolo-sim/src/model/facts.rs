@@ -41,6 +41,8 @@ pub(super) struct Fact {
     key_expires: Option<u64>,
     /// The transactions that changed the fact's own expiry.
     renewed_by: Vec<usize>,
+    /// The later increments that may have stored the fact again, before it was removed.
+    summed_by: Vec<usize>,
     /// The time of the latest write that has stored the fact: its own, or a later increment, whose
     /// record has the sum of both.
     stored_at: u64,
@@ -120,6 +122,7 @@ impl Facts {
             expires,
             key_expires,
             renewed_by: Vec::new(),
+            summed_by: Vec::new(),
             stored_at: *commits[by].times.end(),
             removed_by: None,
             may_be_removed: false,
@@ -139,6 +142,7 @@ impl Facts {
                     let earlier = &mut self.all[at];
                     if matches!(earlier.what, What::Increment(_)) {
                         earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
+                        earlier.summed_by.extend(earlier.removed_by.is_none().then_some(by));
                     }
                 }
                 self.all.push(fact(of, name, What::Increment(amount), expires));
@@ -308,7 +312,11 @@ impl Facts {
         let removes = |by: usize| {
             // A concurrent renewal may bring the value back for a while, or for good.
             let saw = |renewal: &usize| knew(commits, by, *renewal) == Known::Wholly;
-            reader.knows[by] == Known::Wholly && fact.renewed_by.iter().all(saw)
+            // A removal names the last version of a record (rule 3). An earlier version stays
+            // until the writes between them have arrived.
+            let between = fact.renewed_by.iter().chain(&fact.summed_by).filter(|it| saw(it));
+            let has_all = between.chain([&by]).all(|it| reader.knows[*it] == Known::Wholly);
+            has_all && fact.renewed_by.iter().all(saw)
         };
         if fact.removed_by.is_some_and(removes) {
             return Verdict::Removed;

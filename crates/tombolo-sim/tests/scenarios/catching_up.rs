@@ -158,3 +158,37 @@ fn a_node_that_is_filled_by_one_that_is_catching_up_is_catching_up_too() {
          whole",
     );
 }
+
+/// Node 1 gets the commands `before` and `after` of node 0, but not those `between`.
+fn beyond_a_gap([before, between, after]: [&str; 3], story: &str) {
+    let beginning = format!(
+        "send 0 {before} \n rest
+         overflow 0 1 \n send 0 {between} \n resume 0 1
+         hold 1 0 messages 1000      # no sync fills the gap
+         send 0 {after} \n rest
+         catching-up 1"
+    );
+    in_a_database(2, 0, &format!("{beginning} \n {story}"));
+}
+
+#[test]
+fn the_delete_of_a_large_collection_spares_the_members_in_a_gap() {
+    let large = format!("SADD k0 a {}", "b".repeat(3_000));
+    for lost in ["", "forget 1 0 \n wait 600 \n caught-up 1"] {
+        let story = format!(
+            "cut 0 1 \n unlink 0 1 \n down 1 0 \n wait 100 \n {lost}
+             send 1 DEL k0
+             read 1 EXISTS k0 = 0
+             heal 0 1 \n link 0 1 \n wait 300
+             read 0 SMEMBERS k0 = unseen"
+        );
+        beyond_a_gap([&large, "SADD k0 unseen", "SADD k0 c"], &story);
+    }
+}
+
+#[test]
+fn a_delete_beyond_a_gap_leaves_an_earlier_version_only_until_the_gap_is_filled() {
+    let story = "read 1 GET k0 = 1 \n wait 1100 \n read 1 EXISTS k0 = 0";
+    beyond_a_gap(["INCRBY k0 1", "INCRBY k0 2", "DEL k0"], story);
+    beyond_a_gap(["SET k0 1", "PEXPIREAT k0 +9000", "DEL k0"], story);
+}

@@ -302,4 +302,25 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "table.note_executed(first, request, Arc::clone(answer))",
         wrong: "drop((request, answer))",
     },
+    Mutant {
+        name: "data: a clear marker reaches over a gap",
+        seeds: 0,
+        file: "markers.rs",
+        right: "dot.seq <= table.seen_of(dot.origin)",
+        wrong: "dot.seq > 0",
+    },
+    Mutant {
+        name: "data: a proposal outlives a field that it read",
+        seeds: 0,
+        file: "reads.rs",
+        right: "one != two &&",
+        wrong: "false &&",
+    },
+    Mutant {
+        name: "data: a long request misses arrivals under watched keys",
+        seeds: 0,
+        file: "leader.rs",
+        right: "written.\n        if let Some(served) = self.early_result(request, call)",
+        wrong: "written.\n        if let Some(served) = self.early_result(request, &Call::default())",
+    },
 ];

@@ -170,11 +170,7 @@ impl StreamHistory {
     /// is the event that removes just that.
     fn may_be_removed(&self, key: &Key, at: At, removal: &Event, latest: u64) -> bool {
         let removes = |(by, event): &(At, Event)| {
-            // A clear marker also covers the earlier writes that are still missing (rule 15).
-            let is_blind =
-                *event == Event::Delete && self.writings[by.by].has_holes && by.by > at.by;
-            is_blind
-                || (event == removal || *event == Event::Delete) && self.knew(*by, at) > Known::No
+            (event == removal || *event == Event::Delete) && self.knew(*by, at) > Known::No
         };
         key.events.iter().any(removes) || key.expires_in(self.writings[at.by].time + 1..=latest)
     }
