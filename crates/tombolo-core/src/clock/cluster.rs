@@ -17,7 +17,8 @@
 //!    time as soon as two others agree, and does not keep them from joining.
 //!
 //! After a peer's link is gone, the last measurement of its clock still counts, until the member is
-//! forgotten: a node that is cut off keeps the right time although its own clock jumps. A node that
+//! forgotten: a node that is cut off keeps the right time although its own clock jumps. If the
+//! peer's clock was wrong, the cluster time that both followed counts instead. A node that
 //! never met another one has only its own clock to follow.
 
 use crate::id::Incarnation;
@@ -155,6 +156,11 @@ impl ClusterClock {
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
+            // Nobody would see a wrong clock being set right. It could form a majority with
+            // another that jumps much later.
+            if reading.ahead.abs_diff(self.ahead) > self.max_drift {
+                reading.ahead = self.ahead;
+            }
         }
     }
 

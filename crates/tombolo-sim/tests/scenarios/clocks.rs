@@ -151,3 +151,22 @@ fn clocks_that_are_all_set_are_followed() {
          whole",
     );
 }
+
+#[test]
+fn a_clock_that_jumps_finds_no_majority_with_the_earlier_error_of_a_lost_peer() {
+    scenario(
+        2,
+        "start all
+         link all
+         wait 60
+         put 0 a kept 1000
+         wrong 1 2000
+         wait 100
+         cut 0 1
+         unlink 0 1
+         wrong 1 0
+         wrong 0 2000
+         wait 100
+         expect 0 a kept",
+    );
+}

@@ -307,4 +307,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "if dial.leads_to(peer) {",
         wrong: "if dial.owner.as_ref().is_some_and(|owner| owner.name == peer.name) {",
     },
+    Mutant {
+        name: "9: the wrong clock of a lost peer keeps its vote",
+        seeds: 0,
+        file: "clock/cluster.rs",
+        right: "reading.ahead = self.ahead;",
+        wrong: "",
+    },
 ];
