@@ -7,6 +7,9 @@ use tombolo_core::{
     Settings, Versioned,
 };
 
+/// Milliseconds that stand for the second of the rules 4 and 16.
+pub(crate) const SYNC_INTERVAL: u64 = 250;
+
 /// All eviction policies.
 const EVICTIONS: [Evict; 8] = [
     Evict::NoEviction,
@@ -247,7 +250,7 @@ impl Config {
     pub fn settings(&self, id: NodeId, address: String) -> Settings {
         Settings {
             report_interval: 15,
-            sync_interval: 250,
+            sync_interval: SYNC_INTERVAL,
             ask_timeout: 80,
             forget_after: if self.forgetting { 60 } else { u64::MAX },
             redial: (5, 60),

@@ -245,6 +245,10 @@ pub struct Truth {
     /// For each peer, the sequence number up to which the peer was verified to have this process's
     /// writes.
     pub held_up_to: BTreeMap<Incarnation, u64>,
+    /// The time since which ops or complete responses have waited without a break (rule 16).
+    pub waits_since: Option<u64>,
+    /// True once such a wait has reached its limit.
+    pub has_waited_out: bool,
     /// True after the first complete sync.
     pub synced: bool,
     /// True after a complete sync with a peer whose copy was open.

@@ -10,7 +10,7 @@ use crate::world::World;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use tombolo_core::{Dot, Incarnation, Millis, TableId, VersionVector};
-use tombolo_data::time::moment;
+use tombolo_data::time::{millis_at, moment};
 use tombolo_data::{Aspect, Order, Subject};
 
 /// Largest number of writes in a batch.
@@ -86,7 +86,10 @@ impl World {
         key: &[u8],
         expires: Option<Millis>,
     ) -> bool {
-        let now = self.local(process);
+        self.local(process);
+        // A sibling may expire between the process's time and that of its next transaction.
+        let begun = self.procs[process].node.tables().write(table, |writer| writer.begin().now());
+        let Some(now) = begun.map(|(now, _)| millis_at(now)) else { return false };
         let shown = self.procs[process].look(table, |t| t.visible(key, now).pop()).flatten();
         let Some(shown) = shown else { return false };
         let wrote = self.as_client(process, table, Some(shown.as_ref().owner()), |writer| {

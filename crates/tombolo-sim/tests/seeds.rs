@@ -17,3 +17,17 @@ fn a_seed_plays_the_same_schedule_twice() {
     let played = |_| format!("{:?}", run_seed(7, 600, false).counts);
     assert_eq!(played(1), played(2));
 }
+
+/// Each of these needs a rare case of the rules that an oracle once lacked.
+#[test]
+fn the_oracles_allow_what_the_rules_do() {
+    let rare = [
+        (300_008_875, "an outcome keeps a write, and deletes only outcomes"),
+        (300_011_285, "a sibling expires just before the time of a renewal"),
+        (300_023_676, "a delay alone makes a table catch up"),
+    ];
+    for (seed, case) in rare {
+        let failure = run_seed(seed, 600, false).failure;
+        assert!(failure.is_none(), "{case}: {failure:?}");
+    }
+}

@@ -109,6 +109,9 @@ pub fn check(world: &mut World) -> Checked {
         memory::check(world, process)?;
         dropped::check(world, process)?;
         for table in world.procs[process].node.tables().ids() {
+            if world.config.calm {
+                whole::note_waits(world, process, table);
+            }
             check_records(world, process, table)?;
             let told = acks::check(world, &world.procs[process], table)?;
             acks::remember(world, process, table, told)?;

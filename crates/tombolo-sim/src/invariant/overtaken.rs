@@ -3,6 +3,7 @@
 use super::{Checked, View};
 use crate::oracle::{Cause, Log, Op};
 use tombolo_core::{Dot, Stamp};
+use tombolo_data::Subject;
 
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     if op.cause != Cause::Overtaken {
@@ -26,8 +27,12 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 /// followed back to the newest value that it replaced.
 fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
+    // The outcome of a sum renews its last increment, and not a reset beside that.
+    let is_reset = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).is_removal(value));
+    let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
+    let renewed = replaced.filter(|it| op.cause != Cause::Resolution || !is_reset(it));
     match op.mark.original {
-        Some(_) => op.replaces.iter().filter_map(|dot| written(log, *dot)).max(),
+        Some(_) => renewed.filter_map(|it| written(log, it.dot)).max(),
         None => Some((op.stamp, op.dot)),
     }
 }

@@ -6,6 +6,7 @@
 //! The one exception is writes that some node went on without, because no running process had them.
 
 use super::{Checked, View, loss};
+use crate::config::SYNC_INTERVAL;
 use crate::oracle::Op;
 use crate::violation::Violation;
 use crate::world::World;
@@ -17,7 +18,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
     let state = view.process.look(view.table, |t| (t.is_whole(), t.is_catching_up()));
     match state {
-        Some((_, true)) if world.config.calm => {
+        Some((_, true)) if world.config.calm && !view.process.truth[&view.table].has_waited_out => {
             return Err(view.violation(WHOLE, "is catching up without a fault".to_string()));
         }
         Some((true, _)) => {}
@@ -42,6 +43,19 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
         return Err(view.violation(WHOLE, text));
     }
     Ok(())
+}
+
+/// Measures how long ops and responses wait. Even without a fault, a table is catching up if the
+/// writes that they follow are delayed for too long.
+pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
+    let me = &mut world.procs[process];
+    let waits = me.look(table, |t| {
+        t.waiting_ops().next().is_some() || t.contacts().any(|(peer, _)| t.is_finishing(peer))
+    });
+    let truth = me.truth.entry(table).or_default();
+    let since = truth.waits_since.unwrap_or(world.now);
+    truth.has_waited_out |= world.now - since >= SYNC_INTERVAL / 4;
+    truth.waits_since = (waits == Some(true)).then_some(since);
 }
 
 /// Tests if the value of `op` is missing, although it was not cleared, and neither its time nor its

@@ -52,6 +52,9 @@ pub(super) struct Fact {
     may_be_removed: bool,
     /// True if the upkeep of some node may have freed the fact.
     pub(super) may_be_freed: bool,
+    /// True if a writer had the fact beside one of a type that comes first, because it lacked a
+    /// write between the two.
+    is_hidden_by_gap: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -127,6 +130,7 @@ impl Facts {
             removed_by: None,
             may_be_removed: false,
             may_be_freed: false,
+            is_hidden_by_gap: false,
         };
         match effect {
             Effect::Put(of, Member { name, value, expires }) => {
@@ -276,9 +280,53 @@ impl Facts {
             && (0..self.expiries.len()).all(leaves_it)
     }
 
-    /// Tests if a concurrent fact has a type that comes first.
+    /// Records that a writer which `knows` these transactions lacks the transaction `gap`. That may
+    /// have deleted the key before it got another type.
+    pub(super) fn note_gap(&mut self, knows: &[Known], gap: usize) {
+        for at in 0..self.all.len() {
+            let fact = &self.all[at];
+            let hides = |other: &Fact| {
+                let (older, newer) = if fact.by < other.by { (fact, other) } else { (other, fact) };
+                other.of < fact.of
+                    && (older.by..=newer.by).contains(&gap)
+                    && knows[older.by].min(knows[newer.by]) > Known::No
+            };
+            self.all[at].is_hidden_by_gap |= self.all.iter().any(hides);
+        }
+    }
+
+    /// Tests if the fact may have stood beside one of a type that comes first.
     fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
-        self.all.iter().any(|other| other.of < fact.of && are_concurrent(commits, fact, other))
+        let meets = |other: &Fact| {
+            are_concurrent(commits, fact.by, other.by)
+                || self.is_renewed_beside(commits, fact, other)
+                || self.is_renewed_beside(commits, other, fact)
+        };
+        fact.is_hidden_by_gap || self.all.iter().any(|other| other.of < fact.of && meets(other))
+    }
+
+    /// Tests if one node may have renewed the fact `old`, while another let it expire and wrote
+    /// `new`.
+    fn is_renewed_beside(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
+        let of_key = self.expiries.iter().filter(|_| old.is_part()).map(|expiry| expiry.by);
+        let mut renewals = old.renewed_by.iter().copied().chain(of_key);
+        old.by < new.by
+            && renewals.any(|by| old.by < by && are_concurrent(commits, by, new.by))
+            && self.may_expire(commits, old, commits[new.by].latest)
+    }
+
+    /// Tests if the expiry of a field may hide a concurrent write of it, where one of the two is an
+    /// increment. The next write of the field shows the hidden one again.
+    pub(super) fn may_hide_field(&self, commits: &[Commit], latest: u64) -> bool {
+        let fields = || self.all.iter().filter(|it| it.of == Type::Hash && it.removed_by.is_none());
+        let is_sum = |fact: &Fact| matches!(fact.what, What::Increment(_));
+        fields().filter(|it| it.expires.is_some_and(|at| at <= latest)).any(|expired| {
+            let writes = || expired.renewed_by.iter().chain([&expired.by]);
+            fields().any(|other| {
+                (other.name == expired.name && (is_sum(other) || is_sum(expired)))
+                    && writes().any(|by| are_concurrent(commits, *by, other.by))
+            })
+        })
     }
 
     /// Tests if a concurrent value of the fact's member may be the later one.
@@ -288,7 +336,7 @@ impl Facts {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
                 && !commits[fact.by].outranks(&commits[other.by])
-                && are_concurrent(commits, fact, other)
+                && are_concurrent(commits, fact.by, other.by)
         })
     }
 
@@ -339,8 +387,8 @@ impl Facts {
     }
 }
 
-fn are_concurrent(commits: &[Commit], one: &Fact, two: &Fact) -> bool {
-    knew(commits, one.by.max(two.by), one.by.min(two.by)) != Known::Wholly
+fn are_concurrent(commits: &[Commit], one: usize, two: usize) -> bool {
+    knew(commits, one.max(two), one.min(two)) != Known::Wholly
 }
 
 impl Commit {

@@ -85,6 +85,13 @@ impl History {
         key.facts.has_forked |= key.states.iter().any(|(by, _)| knows[*by] != Known::Wholly);
     }
 
+    /// Records that a process which `knows` these transactions executes commands on a key.
+    pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Known]) {
+        let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
+        let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Known::Wholly);
+        lacked.for_each(|gap| facts.note_gap(knows, gap));
+    }
+
     /// Ends all checks of a key.
     pub(crate) fn give_up(&mut self, key: &str) {
         self.keys.entry(key.to_string()).or_default().is_open = true;
@@ -116,10 +123,12 @@ impl History {
     }
 
     /// Tests if a key may hold members that readers do not see, and that a write may uncover.
-    pub(crate) fn may_hide(&self, key: &str) -> bool {
-        self.keys
-            .get(key)
-            .is_some_and(|key| key.is_open || key.facts.has_several_types(&self.commits))
+    pub(crate) fn may_hide(&self, key: &str, latest: u64) -> bool {
+        self.keys.get(key).is_some_and(|key| {
+            key.is_open
+                || key.facts.has_several_types(&self.commits)
+                || key.facts.may_hide_field(&self.commits, latest)
+        })
     }
 
     /// Checks the content that a process shows.

@@ -192,3 +192,13 @@ fn a_delete_beyond_a_gap_leaves_an_earlier_version_only_until_the_gap_is_filled(
     beyond_a_gap(["INCRBY k0 1", "INCRBY k0 2", "DEL k0"], story);
     beyond_a_gap(["SET k0 1", "PEXPIREAT k0 +9000", "DEL k0"], story);
 }
+
+#[test]
+fn a_key_has_two_types_while_the_delete_between_them_is_in_a_gap() {
+    let story = "cut 0 1 \n unlink 0 1 \n down 1 0 \n wait 100
+        send 1 SREM k0 new
+        read 1 TYPE k0 = list
+        heal 0 1 \n link 0 1 \n wait 300
+        read 1 EXISTS k0 = 0";
+    beyond_a_gap(["RPUSH k0 old", "DEL k0", "SADD k0 new"], story);
+}
