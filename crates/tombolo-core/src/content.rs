@@ -253,7 +253,11 @@ impl<S: Store> Content<S> {
         owner: Option<Incarnation>,
     ) -> Written<'_> {
         let (value, expires) = resolved.value();
-        let mark = Mark { owner, ..Mark::default() };
+        let original = match resolved {
+            Resolved::Amend { sibling, .. } => Some(sibling.as_ref().original()),
+            _ => None,
+        };
+        let mark = Mark { owner, original, ..Mark::default() };
         let event = self.replica.write_outcome(now, key, dots, value, expires, mark);
         self.follow(key);
         self.replica.written(&event)

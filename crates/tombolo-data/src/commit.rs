@@ -480,8 +480,17 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
     pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
         let value = match resolved {
-            Resolved::Value { value, .. } => Some(value),
+            Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
             Resolved::Delete | Resolved::Keep(_) => None,
+        };
+        // A merged sum is as old as its last increment. As a new write it would escape the deadline
+        // of its collection.
+        let part = PartKey::parse(&resolvable.key).filter(|_| self.keyspace.rules.has_collections);
+        let counts = |value: &[u8]| part.is_some_and(|it| it.role.is_sum() && !it.is_reset(value));
+        let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
+        let resolved = match value.zip(last) {
+            Some((value, sibling)) if counts(value) => Resolved::Amend { value, sibling },
+            _ => resolved,
         };
         let written = self.table.resolve(self.now, resolvable, resolved)?;
         Some(send(self.outbox, &resolvable.key, value, &written))

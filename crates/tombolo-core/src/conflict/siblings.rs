@@ -60,6 +60,13 @@ pub enum Resolved<'a> {
         /// Expiry time of the value.
         expires: Option<Millis>,
     },
+    /// Replaces the siblings with a value that counts as a renewal of one of them (rule 9).
+    Amend {
+        /// The value that replaces the siblings.
+        value: &'a [u8],
+        /// The sibling whose original and expiry the value gets.
+        sibling: &'a Entry,
+    },
     /// Deletes all siblings.
     Delete,
     /// Keeps the sibling with this dot as it is. The others are deleted.
@@ -71,6 +78,7 @@ impl<'a> Resolved<'a> {
     pub(crate) fn value(self) -> (Option<&'a [u8]>, Option<Millis>) {
         match self {
             Resolved::Value { value, expires } => (Some(value), expires),
+            Resolved::Amend { value, sibling } => (Some(value), sibling.expires),
             Resolved::Delete | Resolved::Keep(_) => (None, None),
         }
     }

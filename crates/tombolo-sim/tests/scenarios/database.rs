@@ -140,3 +140,53 @@ fn a_new_expiry_of_a_watched_key_aborts_a_transaction_that_is_running() {
     let round = "watch-key 0 k0 \n exec 0 SET k1 1 \n send 0 PEXPIREAT k0 +5000 \n wait 30 \n";
     in_a_database("ordered", &format!("calm \n send 0 SADD k0 a \n {}", round.repeat(60)));
 }
+
+const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0";
+
+#[test]
+fn a_renewed_string_hides_the_collection_that_followed_its_expiry_on_the_other_side() {
+    let story = format!(
+        "send 0 SET k0 old PXAT +50 \n rest \n {SPLIT}
+         send 1 PERSIST k0
+         wait 60
+         send 0 SADD k0 new
+         heal 0 1 \n link 0 1 \n rest
+         read 0 GET k0 = old
+         send 0 DEL k0"
+    );
+    in_a_database("eventual", &story);
+}
+
+#[test]
+fn an_increment_outlasts_a_concurrent_value_of_its_field_that_expires() {
+    let story = format!(
+        "{SPLIT}
+         send 0 HINCRBY k0 a 1
+         pass 5
+         send 1 HSET k0 a 16 b 16 ; HPEXPIREAT k0 +20 FIELDS 1 a
+         heal 0 1 \n link 0 1 \n rest
+         pass 25
+         send 0 HINCRBY k0 a 2
+         wait 100
+         read 1 HGET k0 a = 3"
+    );
+    in_a_database("eventual", &story);
+}
+
+#[test]
+fn an_expired_increment_stays_away_when_it_meets_a_reset_from_before_or_after_the_deadline() {
+    for reset_after in [10, 80] {
+        let story = format!(
+            "send 0 ZINCRBY k0 1 a \n rest \n {SPLIT}
+             send 0 ZINCRBY k0 2 a ; PEXPIREAT k0 +50
+             pass {reset_after}
+             send 1 ZADD k0 16 a ; DEL k0
+             pass 50
+             heal 0 1 \n link 0 1 \n rest
+             read 0 EXISTS k0 = 0
+             wait 200
+             read 0 EXISTS k0 = 0"
+        );
+        in_a_database("eventual", &story);
+    }
+}

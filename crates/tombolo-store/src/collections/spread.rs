@@ -266,10 +266,12 @@ fn newest<'r>(values: impl Iterator<Item = &'r Record>) -> Option<Record> {
 
 /// Merges the concurrent values of a sum's record into one sum.
 fn joined<'r>(values: impl Iterator<Item = &'r Record> + Clone) -> Option<Record> {
-    let newest = newest(values.clone())?;
     if values.clone().count() < 2 {
-        return Some(newest);
+        return newest(values);
     }
+    // The increments that a reset has not seen keep their own time and expiry.
+    let counting = values.clone().filter(|sum| summed::total_of(sum).is_some());
+    let newest = newest(counting).or_else(|| newest(values.clone()))?;
     let sums = values.filter_map(|event| Sum::parse(event.entry().value?));
     let sum = sums.reduce(Sum::join)?.to_bytes();
     Some(Record::new(newest.key(), EntryRef { value: Some(&sum), ..newest.entry() }))

@@ -323,4 +323,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "written.\n        if let Some(served) = self.early_result(request, call)",
         wrong: "written.\n        if let Some(served) = self.early_result(request, &Call::default())",
     },
+    Mutant {
+        name: "data: the outcome of a sum is a new write",
+        seeds: 0,
+        file: "commit.rs",
+        right: "if counts(value) => Resolved::Amend",
+        wrong: "if false => Resolved::Amend",
+    },
+    Mutant {
+        name: "store: a sum is as new as a reset beside it",
+        seeds: 0,
+        file: "collections/spread.rs",
+        right: "summed::total_of(sum).is_some()",
+        wrong: "true",
+    },
 ];
