@@ -263,6 +263,12 @@ impl Transaction<'_> {
                 return Ok(popped);
             }
             Edit::MoveTo(other) => {
+                let list = self.list_mut(key)?.elements()?;
+                // Popping the only element would delete the list, and its expiry with it.
+                if **other == *key && list.len() == 1 {
+                    return Ok(list.iter().next().map(|only| only.value().to_vec()));
+                }
+                drop(list);
                 let popped = self.edit_unless_spared(key, &Edit::Pop(End::Left))?;
                 self.list_mut(other)?.push(End::Right, popped.as_deref().into_iter())?;
                 return Ok(popped);

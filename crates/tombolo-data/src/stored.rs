@@ -49,7 +49,7 @@ pub fn members(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, 
 }
 
 /// Writes a value from the conflict ledger to a record again, for `owner`. Without a value it
-/// deletes the record.
+/// deletes the record. `expires` may look at the record: the commit fails if that changes later.
 ///
 /// # Errors
 ///
@@ -58,13 +58,13 @@ pub fn rewrite(
     transaction: &mut Transaction<'_>,
     record: &[u8],
     value: Option<&[u8]>,
-    expires: Option<Millis>,
+    expires: impl FnOnce() -> Option<Millis>,
     owner: Option<Incarnation>,
 ) -> Result<(), TransactionError> {
     // The read makes the commit depend on what the record holds.
     transaction.record(record, |_| ());
     let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
-    transaction.write(record, kind, value.unwrap_or_default(), expires)?;
+    transaction.write(record, kind, value.unwrap_or_default(), expires())?;
     if !transaction.is_reserved(record) {
         transaction.remove_members(record)?;
     }

@@ -132,7 +132,7 @@ fn mixed() -> impl Strategy<Value = Vec<String>> {
 }
 
 /// Gives a command other keys: the first, and one for all others.
-fn with_keys((line, keys): (&str, [&str; 2])) -> String {
+pub fn with_keys((line, keys): (&str, [&str; 2])) -> String {
     let command = command(line);
     let mut words: Vec<String> = command.args().from(0).map(quote).collect();
     for (place, at) in spec_of(line).key_positions(command.args()).enumerate() {

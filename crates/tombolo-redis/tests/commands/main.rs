@@ -4,6 +4,7 @@ mod calls;
 mod containment;
 mod costs;
 mod equality;
+mod expiries;
 mod files;
 mod keys;
 mod metering;

@@ -1,5 +1,6 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
+use crate::callback::policy::common_expiry;
 use crate::clock::{moment, now};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
@@ -17,7 +18,8 @@ use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
 pub enum Choice<'a> {
     /// Keep the sibling with this dot; see [`KeyEvent::dot`].
     Take(&'a str),
-    /// Write this value.
+    /// Write this value. It gets the latest expiry of the values that it replaces, or none if one
+    /// of them has none.
     Value(&'a [u8]),
     /// Delete the key.
     Delete,
@@ -235,7 +237,13 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
         let part = self.part(record);
-        let expires = original.and_then(|entry| entry.expires);
+        let expires = || match original {
+            Some(entry) => entry.expires,
+            None => {
+                let replaced = part.records.siblings(record, part.now());
+                common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
+            }
+        };
         // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
         let owner = original.and_then(|entry| part.peek(|machine| machine.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {

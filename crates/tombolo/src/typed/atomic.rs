@@ -108,7 +108,7 @@ where
 
     /// Writes `new` if the key holds exactly `expected`. `None` stands for a key without a value,
     /// so a `new` of `None` deletes the key. Values are equal if serde writes them alike. Maps and
-    /// hash sets may be in any order.
+    /// hash sets may be in any order. The new value keeps the expiry of the old one.
     ///
     /// # Errors
     ///
@@ -145,7 +145,7 @@ where
     {
         let begun = Instant::now();
         let key = self.codec.key::<K, _>(key)?;
-        let edit = self.edit(new, Expiry::Default)?;
+        let edit = self.edit(new)?;
         let wanted = expected.map(|value| self.codec.value::<V, _>(value)).transpose()?;
         let mut expect = match &wanted {
             None => Expect::Absent,
@@ -295,7 +295,7 @@ where
         let mut holds = self.presumed(&key).await?;
         loop {
             let new = change(self.decoded(&key, holds.as_deref())?);
-            let edit = self.edit(new.as_ref(), Expiry::Keep)?;
+            let edit = self.edit(new.as_ref())?;
             let same = match (&edit, &holds) {
                 (Edit::Put { value, .. }, Some(held)) => value[..] == held[..],
                 (Edit::Delete, None) => true,
@@ -371,7 +371,9 @@ where
         Ok((acked, results.pop().ok_or(WriteError::Lost)?))
     }
 
-    fn edit(&self, new: Option<&V>, expiry: Expiry) -> Result<Edit, WriteError> {
+    /// Returns the change to a value that depends on the old one, and so keeps its expiry.
+    fn edit(&self, new: Option<&V>) -> Result<Edit, WriteError> {
+        let expiry = Expiry::Keep;
         Ok(match new {
             None => Edit::Delete,
             Some(value) => Edit::Put { value: self.codec.value::<V, _>(value)?.into(), expiry },

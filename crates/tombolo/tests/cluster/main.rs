@@ -21,6 +21,7 @@ mod dumps;
 mod encodings;
 mod encryption;
 mod executors;
+mod expiries;
 mod fragments;
 mod handles;
 mod healing;
