@@ -131,10 +131,9 @@ pub struct Done {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// Neither the leader nor this node has a procedure of this name.
-    #[error(
-        "neither the leader nor this node has the procedure; set it on every node of the program"
-    )]
+    /// This node has no procedure of this name, and the leader cannot run it: the leader lacks it
+    /// too, or it reads concurrent values that a function of the program decides.
+    #[error("neither the leader nor this node can run the procedure; set it on every node")]
     NoProcedure,
     /// The procedure ended with a panic, and its message is in the leader's log.
     #[error("the procedure panicked at the leader, whose log has the message")]

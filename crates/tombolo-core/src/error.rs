@@ -73,6 +73,12 @@ pub enum AdminError {
     /// There is no such table.
     #[error("there is no table {0:?}; create it")]
     NoTable(String),
+    /// The chosen side has concurrent values of its own under this key, which a function decides.
+    #[error(
+        "key {0:?} has concurrent values on this side, of which only the newest would stay; write \
+         or resolve the key first, or approve the merge"
+    )]
+    Siblings(String),
     /// No other member has this name.
     #[error(
         "no member is called {name:?}, or it is forgotten already; there is {}",

@@ -111,6 +111,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
+            asks: false,
             members: self.table.roster().members,
             has_all_members: rules.is_strict || !self.table.lacks_members(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),

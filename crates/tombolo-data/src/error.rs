@@ -57,4 +57,11 @@ pub enum TransactionError {
     /// The stream has no consumer group with this name, or does not exist.
     #[error("there is no such stream or consumer group; create the group first")]
     NoGroup,
+    /// The transaction has read concurrent values that the table's function has not decided.
+    #[error(
+        "the write depends on concurrent values that the table's function has not decided on this \
+         node, so nothing was written; try again, write from a node that has the function, or \
+         decide with `tombolo resolve`"
+    )]
+    Undecided,
 }

@@ -33,7 +33,7 @@ impl Transaction<'_> {
         }
         self.charge(LOOKUP, key.len())?;
         let had_members = self.remove_members(key)?;
-        let had_string = self.record(key, |entry| entry.is_some());
+        let had_string = self.read_to_replace(key);
         if had_string {
             self.write(key, Kind::Delete, &[], None)?;
         }

@@ -15,6 +15,7 @@ mod arrivals;
 mod bytes;
 mod call;
 mod commit;
+mod conflict;
 mod counter;
 mod editor;
 pub mod encoding;

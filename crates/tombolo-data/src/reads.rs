@@ -6,7 +6,7 @@ use crate::encoding::stream::Section;
 use crate::records::{Collection, Records};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tombolo_core::{EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
+use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The fingerprints of what some keys held. They are equal on nodes that have the same writes.
@@ -86,6 +86,10 @@ impl Reads {
         self.note(key, Seen { record, ..Seen::default() });
     }
 
+    pub(crate) fn note_conflict(&mut self, key: &[u8], siblings: &[Entry]) {
+        self.note(key, Seen { record: Some(of_conflict(key, siblings)), ..Seen::default() });
+    }
+
     pub(crate) fn note_collection(&mut self, key: &[u8], found: Option<&dyn Collection>) {
         let members = Some(of_members(found));
         self.note(key, Seen { members, lifetime: Some(of_lifetime(found)), ..Seen::default() });
@@ -143,6 +147,9 @@ impl Reads {
 }
 
 fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    if let Some(siblings) = records.conflict(key, now) {
+        return of_conflict(key, &siblings);
+    }
     let mut found = 0;
     records.read(key, now, &mut |entry| found = of_record(key, &entry));
     found
@@ -154,6 +161,11 @@ fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
 fn of_record(key: &[u8], entry: &EntryRef<'_>) -> u64 {
     let value = entry.value.map(|value| if entry.mark.outcome { value } else { &[] });
     fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
+}
+
+/// Hashes the siblings instead of what they show, so that a node without the function can validate.
+fn of_conflict(key: &[u8], siblings: &[Entry]) -> u64 {
+    siblings.iter().map(|entry| of_record(key, &entry.as_ref())).fold(0, u64::wrapping_add)
 }
 
 fn of_members(found: Option<&dyn Collection>) -> u64 {

@@ -1,10 +1,11 @@
 //! The interface by which the rules read a table. The store implements it.
 
 use crate::encoding::{CollectionType, Lifetime, PartKey, Tally};
+use crate::error::TransactionError;
 use crate::time::moment;
 use crate::usage::Usage;
 use std::{ops::Range, sync::Arc, time::SystemTime};
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::{Entry, EntryRef, Millis};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const ORDERED: usize = 512;
@@ -34,6 +35,17 @@ pub struct Sampled<'a> {
 pub trait Records {
     /// Calls `see` with the entry that the record `key` shows at `now`, if it shows one.
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>));
+
+    /// The siblings of `key`, newest last, if only a function of the program can tell what they
+    /// show. [`Records::read`] would call that function; this method and the scans never do.
+    fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>>;
+
+    /// Asks the function for the entry that the siblings of a conflict show. It may take any time.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::Undecided`].
+    fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
     /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
     /// whose fields have all expired has no members.

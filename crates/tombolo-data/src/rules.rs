@@ -8,6 +8,9 @@ use tombolo_core::{Consistency, Declaration, Evict, Millis};
 pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
+    /// True if the records can have [conflicts](crate::Records::conflict). Only a caller that gives
+    /// them a function of the program sets this.
+    pub has_function: bool,
     /// True if the leader orders every write.
     pub is_ordered: bool,
     /// True if the writes come from a log. Such a table is ordered too.
@@ -25,6 +28,7 @@ impl Rules {
     pub fn of(declaration: &Declaration) -> Rules {
         Rules {
             has_collections: declaration.takes_collections(),
+            has_function: false,
             is_ordered: declaration.consistency != Consistency::Eventual,
             is_strict: declaration.is_strict(),
             ttl: declaration.ttl_millis(),

@@ -181,7 +181,8 @@ impl<'a> Transaction<'a> {
     fn as_stored(&self) -> Transaction<'a> {
         // A walk over the keys is no use of them.
         let rules = Rules { evict: Evict::NoEviction, ..self.start.rules };
-        let mut stored = Transaction::new(self.records, Start::reading(rules, self.start.now, 0));
+        let start = Start::reading(rules, self.start.now, 0).asking(false);
+        let mut stored = Transaction::new(self.records, start);
         stored.meter.clone_from(&self.meter);
         stored
     }

@@ -62,7 +62,7 @@ pub fn rewrite(
     owner: Option<Incarnation>,
 ) -> Result<(), TransactionError> {
     // The read makes the commit depend on what the record holds.
-    transaction.record(record, |_| ());
+    transaction.read_to_replace(record);
     let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
     transaction.write(record, kind, value.unwrap_or_default(), expires())?;
     if !transaction.is_reserved(record) {

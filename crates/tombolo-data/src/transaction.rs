@@ -11,7 +11,7 @@ use crate::rules::Rules;
 use crate::time::moment;
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, fmt, mem, sync::Arc, time::SystemTime};
-use tombolo_core::{EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
+use tombolo_core::{Entry, EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
@@ -28,6 +28,8 @@ pub struct Start {
     pub(crate) leader: Incarnation,
     /// True if `leader` is to make the writes.
     pub(crate) is_proposal: bool,
+    /// True if reads may call the table's function.
+    pub(crate) asks: bool,
     /// Number of members of the cluster, which sums record.
     pub(crate) members: u16,
     /// True if no other node can be writing as the leader, for all this node knows.
@@ -57,6 +59,7 @@ impl Start {
             writer,
             leader: writer,
             is_proposal: false,
+            asks: true,
             members: 0,
             has_all_members: false,
             has_forgotten: false,
@@ -71,7 +74,14 @@ impl Start {
     /// own: this process extends its usual ones meanwhile, which would lose an increment.
     #[must_use]
     pub fn proposing(self) -> Start {
-        Start { writer: Incarnation(!self.writer.0), is_proposal: true, ..self }
+        Start { writer: Incarnation(!self.writer.0), is_proposal: true, asks: true, ..self }
+    }
+
+    /// The same conditions, with or without calls of the table's function. Such a call may take any
+    /// time, so a transaction that others wait for must make none.
+    #[must_use]
+    pub fn asking(self, asks: bool) -> Start {
+        Start { asks, ..self }
     }
 
     /// Returns the writer that commits the transaction.
@@ -91,7 +101,9 @@ pub struct Transaction<'a> {
     /// The reads so far. `None` if they need no validation.
     pub(crate) reads: Option<Reads>,
     /// The version of the table at every read that was noted. `None` if it has changed between two.
-    version: Option<u64>,
+    pub(crate) version: Option<u64>,
+    /// See [`Transaction::check_decided`].
+    pub(crate) is_undecided: bool,
     /// `None` if it may only read. Boxed, because every command moves its transaction.
     pub(crate) writes: Option<Box<Writes>>,
     /// The meter of the work. `None` if the work has no limit.
@@ -166,6 +178,7 @@ impl<'a> Transaction<'a> {
             start,
             reads: None,
             version: None,
+            is_undecided: false,
             writes,
             meter: None,
             latest: None,
@@ -362,6 +375,9 @@ impl<'a> Transaction<'a> {
         if let Some(written) = self.writes.as_ref().and_then(|writes| writes.entry(record)) {
             return look(written.filter(|entry| entry.is_visible(now)));
         }
+        if let Some(siblings) = self.conflict(record) {
+            return look(self.read_conflict(record, siblings).as_ref().map(Entry::as_ref));
+        }
         let mut look = Some(look);
         let mut result = None;
         let mut show = |entry: Option<EntryRef<'_>>| {
@@ -508,8 +524,13 @@ impl<'a> Transaction<'a> {
         let size =
             self.record(record, |entry| entry.and_then(|it| it.value).map_or(0, <[u8]>::len));
         self.charge(0, size)?;
+        // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
+        let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
-            Some((entry.value?.to_vec(), Kind::Renew(entry.owner(), entry.original())))
+            let owner = entry.owner();
+            let kind =
+                if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
+            Some((entry.value?.to_vec(), kind))
         };
         let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
             return Ok(());

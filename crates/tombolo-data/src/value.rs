@@ -202,7 +202,12 @@ impl Transaction<'_> {
             return;
         }
         let mut length = None;
-        self.records.read(key, self.start.now, &mut |entry| length = entry.value.map(<[u8]>::len));
+        let mut add =
+            |entry: EntryRef<'_>| *length.get_or_insert(0) += entry.value.map_or(0, <[u8]>::len);
+        match self.conflict(key) {
+            Some(siblings) => siblings.iter().for_each(|entry| add(entry.as_ref())),
+            None => self.records.read(key, self.start.now, &mut add),
+        }
         match (length, found) {
             (Some(length), _) => self.earn_once(key, || (1, length)),
             (None, Some(found)) => self.earn_once(key, || (found.count(), found.bytes())),

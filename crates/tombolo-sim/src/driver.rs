@@ -145,7 +145,7 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Adopt { .. } => self.adopt(process, &effect),
-                Effect::Judge { table, leads } => self.judge(process, table, leads),
+                Effect::Judge { table, rank } => self.judge(process, table, rank == Some(0)),
                 Effect::Override { table, exclusive } => {
                     self.override_writes(process, table, &exclusive)
                 }

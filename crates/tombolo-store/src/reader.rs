@@ -260,7 +260,7 @@ impl Reader {
         now: Millis,
         mut see: impl FnMut(&[u8]),
     ) -> u64 {
-        let look = self.records.lens.look(|| now);
+        let look = self.records.lens.look(|| now).without_asking();
         let mut seen = 0;
         let mut unseen = 0;
         let next = walk::scan(&self.records.map, cursor, |record| {
@@ -287,7 +287,7 @@ impl Reader {
     /// A visible key, selected by `dice`. For a random key, pass a random number. Members of
     /// collections are hardly ever chosen if there is another key.
     pub fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
-        let look = self.records.lens.look(|| now);
+        let look = self.records.lens.look(|| now).without_asking();
         let pick = |record: &Record| {
             look.show(record.key(), Some(record), |entry| entry.map(|_| record.key().into()))
         };

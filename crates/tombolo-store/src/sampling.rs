@@ -80,7 +80,7 @@ impl Reader {
         age: &dyn Fn(Usage) -> Usage,
         see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
-        let look = self.records.lens.look(|| now);
+        let look = self.records.lens.look(|| now).without_asking();
         let first = places.start * POSITIONS;
         let mut end = places.end * POSITIONS;
         let mut unseen = 0;

@@ -2,15 +2,32 @@
 
 use crate::collections::Collection;
 use crate::reader::Reader;
+use crate::view::Shown;
 use std::ops::Range;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis};
-use tombolo_data::{self as data, Collection as _, Sampled, Subject, Usage};
+use tombolo_core::{Entry, EntryRef, Millis};
+use tombolo_data::{self as data, Collection as _, Sampled, Subject, TransactionError, Usage};
 
 impl data::Records for Reader {
     #[inline]
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>)) {
         self.read(key, || now, |entry| entry.into_iter().for_each(see));
+    }
+
+    fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>> {
+        self.records.lens.function()?;
+        let siblings = self.siblings(key, now);
+        let differ = siblings.windows(2).any(|two| two[0].entry().value != two[1].entry().value);
+        let is_open = differ && !siblings.iter().all(|kept| kept.entry().mark.outcome);
+        is_open.then(|| siblings.iter().map(|kept| kept.entry().to_entry()).collect())
+    }
+
+    fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
+        let siblings: Vec<_> = siblings.iter().map(Entry::as_ref).collect();
+        match self.records.lens.function().map(|view| view.view(key, &siblings)) {
+            None | Some(Shown::Undecided) => Err(TransactionError::Undecided),
+            Some(shown) => Ok(shown.entry(&siblings).map(|entry| entry.to_entry())),
+        }
     }
 
     #[inline]

@@ -17,6 +17,12 @@ pub trait View: Send + Sync {
     /// are at least two, and their values are not all equal. This is called for every read of such
     /// a key, so it should be quick and must not wait.
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown;
+
+    /// Returns true if the view calls a function of the program for siblings that are not all
+    /// outcomes. Such a view is never asked under a table's lock.
+    fn has_function(&self) -> bool {
+        false
+    }
 }
 
 /// Result of a [`View`].
@@ -33,6 +39,24 @@ pub enum Shown {
     },
     /// No value, as if the key did not exist.
     Nothing,
+    /// No decision. Readers see the newest sibling.
+    Undecided,
+}
+
+impl Shown {
+    /// Returns the entry that readers see of `siblings`, until it expires.
+    pub(crate) fn entry<'a>(&'a self, siblings: &[EntryRef<'a>]) -> Option<EntryRef<'a>> {
+        let newest = *siblings.last()?;
+        match self {
+            Shown::Sibling(index) => Some(siblings.get(*index).copied().unwrap_or(newest)),
+            Shown::Value { value, expires } => {
+                let mark = Mark { outcome: true, ..newest.mark };
+                Some(EntryRef { mark, expires: *expires, value: Some(value), ..newest })
+            }
+            Shown::Nothing => None,
+            Shown::Undecided => Some(newest),
+        }
+    }
 }
 
 /// The default view: the newest sibling.
@@ -62,6 +86,11 @@ type Owners = Option<Guard<Option<Arc<Arc<[Incarnation]>>>>>;
 impl Lens {
     pub(crate) fn set_view(&self, view: Arc<dyn View>) {
         self.view.store(Some(Arc::new(view)));
+    }
+
+    /// Returns the view if it calls a function of the program.
+    pub(crate) fn function(&self) -> Option<Arc<dyn View>> {
+        self.view.load().as_deref().filter(|view| view.has_function()).cloned()
     }
 
     pub(crate) fn show_owners(&self, owners: Option<Arc<[Incarnation]>>) {
@@ -109,7 +138,7 @@ impl Lens {
     #[inline]
     pub(crate) fn look<N: Fn() -> Millis>(&self, now: N) -> Look<'_, N> {
         let owners = self.lists_owners.load(Relaxed).then(|| self.owners.load());
-        Look { lens: self, owners, now }
+        Look { lens: self, owners, now, asks: true }
     }
 }
 
@@ -118,6 +147,8 @@ pub(crate) struct Look<'a, N> {
     lens: &'a Lens,
     owners: Owners,
     now: N,
+    /// True if the read may call a function of the program.
+    asks: bool,
 }
 
 impl<N: Fn() -> Millis> Look<'_, N> {
@@ -173,7 +204,7 @@ impl<N: Fn() -> Millis> Look<'_, N> {
             return see(None);
         };
         let view = self.lens.view.load();
-        let Some(view) = view.as_deref() else {
+        let Some(view) = view.as_deref().filter(|view| self.asks || !view.has_function()) else {
             return see(Some(newest));
         };
         if visible.clone().all(|entry| entry.value == newest.value) {
@@ -181,15 +212,14 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         }
         let mut siblings: Vec<EntryRef<'_>> = visible.collect();
         siblings.sort_unstable_by_key(EntryRef::rank);
-        match view.view(key, &siblings) {
-            Shown::Sibling(index) => see(Some(siblings.get(index).copied().unwrap_or(newest))),
-            Shown::Value { value, expires } => {
-                let mark = Mark { outcome: true, ..newest.mark };
-                let made = EntryRef { mark, expires, value: Some(&value), ..newest };
-                see(Some(made).filter(|made| made.is_visible((self.now)())))
-            }
-            Shown::Nothing => see(None),
-        }
+        let shown = view.view(key, &siblings);
+        see(shown.entry(&siblings).filter(|entry| is_unexpired(entry, &self.now)))
+    }
+
+    /// The same settings for a read that may hold the table's lock, and needs no value. It sees the
+    /// newest sibling where a function of the program would decide.
+    pub(crate) fn without_asking(self) -> Self {
+        Look { asks: false, ..self }
     }
 
     /// True if any entry of a key is visible. The view may still hide it.

@@ -55,15 +55,19 @@ impl<T: Tables> Context<T> {
         self.join.has_joined() || self.links.get(peer).is_some_and(Link::has_joined)
     }
 
-    /// The node that writes outcomes: the lowest id among this node and the linked ones that have
-    /// joined, and have not said goodbye.
+    /// The node that writes outcomes: the lowest id among this node and its joined peers.
     pub(super) fn resolver(&self) -> &NodeId {
+        self.joined_peers().fold(&self.settings.id, Ord::min)
+    }
+
+    /// The linked nodes that have joined, and have not said goodbye.
+    pub(super) fn joined_peers(&self) -> impl Iterator<Item = &NodeId> {
         let stays = |peer: &&NodeId| {
             let known = self.members.named(&peer.name).filter(|known| known.member.id == **peer);
             known.is_none_or(|known| known.state != MemberState::Left)
         };
         let joined = self.links.iter().filter(|(_, link)| link.has_joined());
-        joined.map(|(_, link)| &link.peer).filter(stays).fold(&self.settings.id, Ord::min)
+        joined.map(|(_, link)| &link.peer).filter(stays)
     }
 
     /// Notes that something happened to a table, which may concern all its fragments.

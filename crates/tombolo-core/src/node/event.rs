@@ -222,14 +222,15 @@ pub enum Effect {
         epochs: Epochs,
     },
     /// Some keys of the table hold siblings. Ask the policy about those that can be resolved
-    /// ([`Table::resolvable`](crate::Table::resolvable)). The leader writes the outcome
+    /// ([`Table::resolvable`](crate::Table::resolvable)). The node of rank 0 writes the outcome
     /// ([`Table::resolve`](crate::Table::resolve)). Where the policy does not decide, every node
     /// raises an alarm ([`Table::alarm`](crate::Table::alarm)).
     Judge {
         /// The table.
         table: TableId,
-        /// True if this node writes outcomes.
-        leads: bool,
+        /// Number of linked nodes that come before this one as the writer of outcomes. `None` if
+        /// this node must write none.
+        rank: Option<usize>,
     },
     /// This island won for these keys. Override the writes that only the other island made
     /// ([`Table::override_writes`](crate::Table::override_writes)).

@@ -33,6 +33,11 @@ impl<S: Store> Table<S> {
         self.content.conflicts().siblings().len()
     }
 
+    /// Returns a copy of all keys that hold more than one value.
+    pub fn keys_with_siblings(&self) -> Vec<Box<[u8]>> {
+        self.content.conflicts().siblings().keys()
+    }
+
     /// Number of keys that wait for a decision.
     pub fn alarms(&self) -> usize {
         self.content.conflicts().siblings().alarms()

@@ -7,7 +7,7 @@ use tombolo_data::Transaction;
 use super::{answer::Trailer, executor::Executor, header::Header, notes::Notes};
 use crate::{
     protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
-    spec::{Executed, Run},
+    spec::{Executed, Run, WRITE},
     table::CommandTable,
 };
 
@@ -77,9 +77,14 @@ pub fn serve(
     transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));
     let mut notes = Notes::default();
     let executor = Executor::new(table, &header, &mut notes, is_killed);
-    let mut serving = Serving { executor, reply: Reply::new(header.protocol), lengths: Vec::new() };
+    let mut serving = Serving {
+        executor,
+        reply: Reply::new(header.protocol),
+        lengths: Vec::new(),
+        may_write: false,
+    };
     let stopped = serving.all(transaction, commands);
-    let Serving { executor, reply, lengths } = serving;
+    let Serving { executor, reply, lengths, .. } = serving;
     drop(executor);
     match stopped.err().flatten().filter(|_| lengths.is_empty()) {
         None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
@@ -98,6 +103,8 @@ struct Serving<'e> {
     reply: Reply,
     /// The length of each reply so far.
     lengths: Vec<usize>,
+    /// True if a command of the present step may write.
+    may_write: bool,
 }
 
 impl Serving<'_> {
@@ -128,7 +135,17 @@ impl Serving<'_> {
         let noted = self.executor.notes.mark();
         self.executor.is_exec = is_exec;
         self.executor.has_begun = false;
-        match transaction.attempt(|at| run(self, at)) {
+        self.may_write = false;
+        let done = transaction.attempt(|at| {
+            let executed = run(self, at);
+            // An undecided key fails only its own step. A leader does not ask the table's function,
+            // and leaves the whole call to the client's node.
+            match at.asks().then(|| at.check_decided()) {
+                Some(Err(undecided)) if self.may_write => Err(undecided.into()),
+                _ => executed,
+            }
+        });
+        match done {
             Ok(Executed::Replied) if self.reply.len() <= PIPELINE_REPLIES => Ok(()),
             Ok(_) => Err(None),
             Err(failure) => {
@@ -155,10 +172,11 @@ impl Serving<'_> {
 
     /// Executes one command, and writes its reply or its error. Fails if no further one may run.
     fn command(&mut self, at: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
-        let Serving { executor, reply, lengths } = self;
+        let Serving { executor, reply, lengths, may_write } = self;
         let is_exec = executor.is_exec;
         let start = reply.len();
         let executed = executor.admit(args).and_then(|spec| {
+            *may_write |= spec.has(WRITE);
             match (executor.run(at, spec, args, reply)?, &spec.run) {
                 // No other client can add an element during an EXEC, so the command does not wait.
                 (Executed::Nothing, Run::Pop(pop)) if is_exec => {

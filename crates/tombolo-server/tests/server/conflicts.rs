@@ -6,7 +6,7 @@ use tombolo::Ack;
 use tombolo_server::resp::Settings;
 
 /// Two nodes with a table `t` and a connection to each that has selected it and speaks RESP3.
-fn declared(words: &str) -> ([Server; 2], [Client; 2]) {
+pub fn declared(words: &str) -> ([Server; 2], [Client; 2]) {
     let servers = pair();
     let clients = servers.each_ref().map(|server| {
         let mut client = server.connect();

@@ -33,6 +33,7 @@ mod streams;
 mod strict;
 mod support;
 mod types;
+mod undecided;
 mod version;
 mod waiting;
 mod watching;

@@ -3,6 +3,6 @@
 pub(crate) mod departure;
 pub(crate) mod events;
 pub(crate) mod policy;
-pub(crate) mod prepared;
 pub(crate) mod resolve;
 pub(crate) mod tasks;
+mod trouble;

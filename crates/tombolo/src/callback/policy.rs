@@ -1,23 +1,21 @@
 //! Application of a table's policy: the value that readers see while a key has siblings, and the
 //! value that replaces them.
 
-use crate::callback::prepared;
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
-use crate::clock::{moment, steady};
+use crate::callback::trouble::Trouble;
+use crate::clock::moment;
 use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tombolo_core::{Declaration, EntryRef, Millis, Policy};
 use tombolo_data::{Aspect, Merged, Subject};
 use tombolo_store::{Shown, View};
 
-/// Time for which readers skip a resolver after it panicked, in milliseconds.
-const PAUSE: u64 = 1_000;
-
-/// Age in milliseconds at which a call of a user callback counts as stuck. Readers see the newest
-/// sibling until the call returns.
-const STUCK: u64 = 100;
+/// Returns true if the policy calls a function of the program: a resolver or a version function.
+pub(crate) fn has_function(policy: &Policy) -> bool {
+    matches!(policy, Policy::Resolve(_))
+        || policy.field().is_some_and(|it| Path::parse(it).is_err())
+}
 
 /// Policy of a table, with the functions that it needs to judge siblings.
 pub(crate) struct Judge {
@@ -27,8 +25,8 @@ pub(crate) struct Judge {
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
     versions: Option<Versions>,
-    /// Monotonic time until which readers see the newest sibling, because the resolver panicked.
-    paused_until: AtomicU64,
+    has_function: bool,
+    trouble: Trouble,
 }
 
 enum Versions {
@@ -65,7 +63,8 @@ impl Judge {
             policy: policy.clone(),
             functions: Arc::clone(functions),
             versions,
-            paused_until: AtomicU64::new(0),
+            has_function: has_function(policy),
+            trouble: Trouble::default(),
         }
     }
 
@@ -97,14 +96,14 @@ impl Judge {
             Policy::MergeOnly => {
                 Verdict::Undecided("the policy merge_only keeps all values".to_owned())
             }
-            Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(siblings),
+            Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(key, siblings),
             Policy::Resolve(name) => self.resolved(name, key, siblings),
             _ => unreachable!("clippy refuses a policy without an arm"),
         }
     }
 
     /// Chooses the value with the greatest version; if several have it, the newest of them.
-    fn latest(&self, siblings: &[EntryRef<'_>]) -> Verdict {
+    fn latest(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
         // Visible siblings always have a value: tombstones are not among them.
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         let found: Result<Vec<Option<Version>>, String> = match &self.versions {
@@ -112,7 +111,7 @@ impl Judge {
             // Reading a field runs no code of the program, so it needs no guard.
             Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
             Some(Versions::Named(name)) => match self.functions.versioner(name) {
-                Some(find) => self.call(&version_name(name), || values.map(&*find).collect()),
+                Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
                 None => return Verdict::Undecided(format!("no function {name:?} is registered")),
             },
         };
@@ -133,26 +132,27 @@ impl Judge {
         siblings.iter().any(|entry| path.find(entry.value.unwrap_or_default()).is_none())
     }
 
-    /// True if the policy calls a function of the program: a resolver or a version function.
-    pub(crate) fn asks_the_program(&self) -> bool {
-        matches!(self.policy, Policy::Resolve(_))
-            || matches!(self.versions, Some(Versions::Named(_)))
+    /// True if the policy calls a function that is not registered on this node.
+    pub(crate) fn lacks_function(&self) -> bool {
+        match &self.versions {
+            Some(Versions::Named(name)) => self.functions.versioner(name).is_none(),
+            _ => self.has_function && self.resolver().is_none(),
+        }
     }
 
-    /// Calls a function of the program for the table.
-    fn call<R>(&self, what: &str, run: impl FnOnce() -> R) -> Result<R, String> {
-        self.functions.tasks.call(what, Some(&self.table), run)
+    /// Calls a function of the program about a key of the table.
+    fn call<R>(&self, what: &str, key: &[u8], run: impl FnOnce() -> R) -> Result<R, String> {
+        self.trouble.watch(key, || self.functions.tasks.call(what, Some(&self.table), run))
     }
 
-    /// True if a running call of the program's function takes too long. Readers must then not wait
-    /// for another call.
-    fn is_stuck(&self) -> bool {
-        let what = match (&self.policy, &self.versions) {
-            (Policy::Resolve(name), _) => resolver_name(name),
-            (_, Some(Versions::Named(name))) => version_name(name),
-            _ => return false,
-        };
-        self.functions.tasks.under_way(&what, Some(&self.table)).1 > STUCK
+    /// True if the function takes too long for `key`. Nobody must then wait for another call.
+    pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
+        self.has_function && self.trouble.is_stuck(key)
+    }
+
+    /// Returns the number of keys for which the function takes too long.
+    pub(crate) fn stuck_keys(&self) -> usize {
+        self.trouble.stuck().len()
     }
 
     /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
@@ -164,11 +164,9 @@ impl Judge {
             ));
         };
         let shown: Vec<Sibling<'_>> = siblings.iter().map(sibling).collect();
-        let ask = || self.call(&resolver_name(name), || resolver.resolve(key, &shown));
+        let ask = || self.call(&resolver_name(name), key, || resolver.resolve(key, &shown));
         match (ask(), ask()) {
             (Err(panic), _) | (_, Err(panic)) => {
-                // Suspend the resolver for a while, or every read of the key would panic again.
-                self.paused_until.store(steady().0 + PAUSE, Relaxed);
                 Verdict::Undecided(format!("the resolver {name:?} panicked: {panic}"))
             }
             (Ok(one), Ok(other)) if one != other => Verdict::Undecided(format!(
@@ -185,30 +183,28 @@ impl Judge {
 
 impl View for Judge {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
-        let newest = Shown::Sibling(siblings.len() - 1);
         // Outcomes are not resolved again: two resolvers that disagree would loop for ever. Records
         // of collections are exempt: they have fixed rules, and sums must always be combined.
         let settled = siblings.iter().all(|entry| entry.mark.outcome)
             && Subject::of(key).aspect == Aspect::String;
-        if settled || steady().0 < self.paused_until.load(Relaxed) || self.is_stuck() {
-            return newest;
+        if settled {
+            return Shown::Sibling(siblings.len() - 1);
         }
-        let ask = || self.judge(key, siblings);
-        // Under a table's lock a prepared verdict may be missing. The caller then reads again, so
-        // the newest sibling is only a placeholder.
-        let verdict = if self.asks_the_program() {
-            prepared::verdict(siblings, ask).unwrap_or(Verdict::Keep(siblings.len() - 1))
-        } else {
-            ask()
-        };
-        match verdict {
+        if self.is_stuck(key) || self.has_function && self.trouble.has_panicked(key) {
+            return Shown::Undecided;
+        }
+        match self.judge(key, siblings) {
             Verdict::Keep(at) => Shown::Sibling(at),
             Verdict::Value(value) => {
                 Shown::Value { value: value.into(), expires: common_expiry(siblings) }
             }
             Verdict::Delete => Shown::Nothing,
-            Verdict::Undecided(_) => newest,
+            Verdict::Undecided(_) => Shown::Undecided,
         }
+    }
+
+    fn has_function(&self) -> bool {
+        self.has_function
     }
 }
 

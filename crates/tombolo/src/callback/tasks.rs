@@ -79,13 +79,9 @@ impl Tasks {
         number
     }
 
-    /// Returns the number of running calls of a function, and the age of the oldest in
-    /// milliseconds.
-    pub(crate) fn under_way(&self, what: &str, table: Option<&str>) -> (usize, u64) {
-        let running = self.running.lock();
-        let same = running.1.values().filter(|task| task.is(what, table));
-        let now = steady().0;
-        same.fold((0, 0), |(count, age), task| (count + 1, age.max(now.saturating_sub(task.since))))
+    /// Returns the number of running calls of a function.
+    pub(crate) fn under_way(&self, what: &str, table: Option<&str>) -> usize {
+        self.running.lock().1.values().filter(|task| task.is(what, table)).count()
     }
 
     /// Records a fault of the program's function `what`. The first fault of a function and table is
@@ -170,9 +166,9 @@ mod tests {
         let tasks = Tasks::default();
         let seen = tasks.call("resolver \"r\"", None, || {
             let _ = tasks.call("resolver \"r\"", None, || panic!("over"));
-            tasks.under_way("resolver \"r\"", None).0
+            tasks.under_way("resolver \"r\"", None)
         });
         assert_eq!(seen, Ok(1));
-        assert_eq!(tasks.under_way("resolver \"r\"", None), (0, 0));
+        assert_eq!(tasks.under_way("resolver \"r\"", None), 0);
     }
 }

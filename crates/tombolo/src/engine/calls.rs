@@ -26,8 +26,8 @@ impl Engine {
             let done = Served::Reply(Reply::Done(Done::default()));
             return self.answer_served(&table, asker, &request, done);
         }
-        // Neither a long call nor a resolver of the program may hold up this thread.
-        let is_long = call.as_ref().is_some_and(|call| call.is_long) || table.asks_the_program();
+        // A long call must not hold up this thread.
+        let is_long = call.as_ref().is_some_and(|call| call.is_long);
         if !is_long && !table.queue.is_busy() {
             let served = self.execute(&table, &request, None, call);
             return self.answer_served(&table, asker, &request, served);
@@ -101,7 +101,7 @@ impl Engine {
         self: &Arc<Self>,
         table: &Arc<SharedTable>,
         encoded: Arc<[u8]>,
-    ) -> Result<Option<(Draft, Result<Vec<u8>, WriteError>)>, WriteError> {
+    ) -> Result<(Draft, Result<Vec<u8>, WriteError>), WriteError> {
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
         let departure = Departure::current();
@@ -115,7 +115,7 @@ impl Engine {
             Some(departure) => departure.during(propose),
             None => propose(),
         });
-        proposed.await.or(Err(WriteError::Stopped))
+        proposed.await.unwrap_or(Err(WriteError::Stopped))
     }
 
     /// Lets the procedure of a call fill a transaction. Returns its answer.

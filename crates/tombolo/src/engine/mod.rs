@@ -328,7 +328,7 @@ impl Engine {
                         table.adopt(&declaration, epochs);
                     }
                 }
-                Effect::Judge { table, leads } => self.judge(table, leads),
+                Effect::Judge { table, rank } => self.judge(table, rank),
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {
                         table.write(|writer| writer.override_writes(&exclusive));

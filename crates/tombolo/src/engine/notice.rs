@@ -10,12 +10,12 @@ use crate::engine::registry::Host;
 use crate::model::error::StopReason;
 use crate::shared::SharedTable;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::AcqRel;
 use tombolo_core::{
     DeclarationMismatch, DownCause, EntryRef, Incarnation, Node, NodeId, Notice, Resolvable,
     Resolved, SyncReport, TableId,
 };
 use tombolo_status::{ClockOffset, SyncStatus};
+use tombolo_store::View;
 
 /// Largest number of keys whose siblings are resolved in one run.
 const RESOLVABLE: usize = 256;
@@ -210,7 +210,7 @@ impl Engine {
         let (table, peer) = self.names(id, peer);
         let tasks = Arc::clone(&self.tasks);
         // Limit the calls, because each one that hangs ties up a thread of the runtime.
-        if tasks.under_way(BRACKET, Some(&table)).0 >= BRACKETS {
+        if tasks.under_way(BRACKET, Some(&table)) >= BRACKETS {
             let cause = "its earlier calls do not come back, so it is not told of more syncs";
             tasks.fault(BRACKET, Some(&table), cause);
             return;
@@ -224,34 +224,38 @@ impl Engine {
     }
 
     /// Resolves siblings of a table by its policy, on a thread that may block: the policy may call
-    /// resolvers of the program. Outcomes are only written if this node `leads`.
-    pub(crate) fn judge(self: &Arc<Self>, id: TableId, leads: bool) {
+    /// resolvers of the program. [`Effect::Judge`](tombolo_core::Effect::Judge) explains `rank`.
+    pub(crate) fn judge(self: &Arc<Self>, id: TableId, rank: Option<usize>) {
         let Some(table) = self.table(id) else { return };
-        // Allow one run at a time: a second would resolve the same keys.
-        if table.judging.swap(true, AcqRel) {
+        if !table.judging.begin(table.judge().stuck_keys()) {
             return;
         }
         let engine = Arc::clone(self);
         self.runtime.spawn_blocking(move || {
             // The siblings are copied, so that the policy runs while the table is not locked.
             let resolvable = table.with(|machine| machine.resolvable(now(), RESOLVABLE));
+            // The nodes before this one may lack the function.
+            let is_next = |rank| table.rules().has_function && table.judging.has_outwaited(rank);
+            let mut has_decided = false;
             for resolvable in &resolvable {
-                engine.decide(&table, resolvable, leads);
+                let leads = rank.is_some_and(|rank| rank == 0 || is_next(rank));
+                has_decided |= engine.decide(&table, resolvable, leads);
             }
-            table.judging.swap(false, AcqRel);
-            if leads && !resolvable.is_empty() {
-                engine.mesh.schedule_flush();
-            }
+            table.judging.end(has_decided);
         });
     }
 
-    fn decide(&self, table: &SharedTable, resolvable: &Resolvable, leads: bool) {
+    /// Returns true if the policy decides the key. Writes the outcome only if this node `leads`.
+    fn decide(&self, table: &SharedTable, resolvable: &Resolvable, leads: bool) -> bool {
         let write = |resolved: Resolved<'_>| {
             table.write(|writer| writer.resolve(resolvable, resolved));
         };
         let siblings: Vec<EntryRef<'_>> =
             resolvable.siblings.iter().map(|one| one.as_ref()).collect();
         let judge = table.judge();
+        if judge.is_stuck(&resolvable.key) || resolvable.agree() && judge.lacks_function() {
+            return false;
+        }
         // Equal values are not a conflict, whatever the policy.
         let verdict = if resolvable.agree() {
             Verdict::Keep(siblings.len() - 1)
@@ -269,6 +273,7 @@ impl Engine {
                     let key = resolvable.key.to_vec();
                     self.events.tell(NodeEvent::Conflict { table: name, key, cause });
                 }
+                return false;
             }
             // Only one node of an island writes outcomes: those of two nodes would be siblings
             // again.
@@ -285,7 +290,7 @@ impl Engine {
                 // With a user function, rewrite the chosen value instead of deleting the others.
                 // Two nodes may choose differently, and each would delete the value that the other
                 // keeps.
-                let resolved = match (&kept.value, judge.asks_the_program()) {
+                let resolved = match (&kept.value, judge.has_function()) {
                     (Some(value), true) => Resolved::Value { value, expires: kept.expires },
                     _ => table.peek(|machine| machine.keeping(kept)),
                 };
@@ -297,6 +302,7 @@ impl Engine {
             }
             Verdict::Delete => write(Resolved::Delete),
         }
+        true
     }
 
     fn table_name(&self, table: TableId) -> String {

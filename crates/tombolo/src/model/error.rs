@@ -73,6 +73,12 @@ pub enum WriteError {
     /// Declare the table without fragments, or write the keys one by one.
     #[error("the keys lie in different fragments of the table; write them one by one")]
     Fragments,
+    /// The write depends on a key with concurrent values, and the table's resolver or version
+    /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
+    /// both. Try again, or replace all values by a plain write or
+    /// [`RawTable::resolve`](crate::raw::RawTable::resolve).
+    #[error("{}", TransactionError::Undecided)]
+    Undecided,
     /// The operation does not fit what the key holds, or the table.
     #[error(transparent)]
     Invalid(TransactionError),
@@ -152,6 +158,7 @@ impl From<TransactionError> for WriteError {
         match error {
             TransactionError::TooLarge { size, limit } => WriteError::TooLarge { size, limit },
             TransactionError::MemoryFull => WriteError::MemoryFull,
+            TransactionError::Undecided => WriteError::Undecided,
             other => WriteError::Invalid(other),
         }
     }

@@ -4,6 +4,7 @@ use super::{Node, check_fields};
 use crate::snapshot::CatchingUp;
 use std::convert::Infallible;
 use tombolo_core::{AdminError, Declaration, Encoding};
+use tombolo_data::Records;
 use tombolo_status::Latencies;
 
 /// Administrative operations, from [`Node::admin`]. They alter and drop tables, decide how tables
@@ -91,8 +92,18 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// As [`Admin::approve`].
+    /// As [`Admin::approve`], and [`AdminError::Siblings`].
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
+        if let Some(raw) = self.node.raw_table(table).filter(|it| it.shared.rules().has_function) {
+            for part in raw.parts() {
+                let keys = part.peek(|machine| machine.keys_with_siblings());
+                if let Some(key) =
+                    keys.iter().find(|it| part.records.conflict(it, part.now()).is_some())
+                {
+                    return Err(AdminError::Siblings(raw.key_text(key)));
+                }
+            }
+        }
         self.node.engine().command(|node, now| node.choose(now, table))
     }
 

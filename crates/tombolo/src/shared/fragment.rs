@@ -1,10 +1,11 @@
 //! The fragments of a table as one set of records, for transactions, which know no fragments.
 
+use crate::callback::policy::has_function;
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
-use tombolo_core::{Declaration, EntryRef, Millis, fragment_of};
-use tombolo_data::{Collection, Records, Rules, Sampled, Usage};
+use tombolo_core::{Declaration, Entry, EntryRef, Millis, fragment_of};
+use tombolo_data::{Collection, Records, Rules, Sampled, TransactionError, Usage};
 use tombolo_store::Reader;
 
 /// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
@@ -63,6 +64,14 @@ impl<'a> Fragments<'a> {
 impl Records for Fragments<'_> {
     fn read(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(EntryRef<'_>)) {
         self.of_key(key).into_iter().for_each(|reader| Records::read(reader, key, now, see));
+    }
+
+    fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>> {
+        self.of_key(key)?.conflict(key, now)
+    }
+
+    fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
+        self.of_key(key).map_or(Ok(None), |reader| reader.decide(key, siblings))
     }
 
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>> {
@@ -138,5 +147,6 @@ pub(super) fn rules(declaration: &Declaration) -> Rules {
     // Keys are spread evenly, so that each fragment gets an equal share of the memory.
     let share =
         declaration.max_memory.map(|_| whole.max_bytes / usize::from(declaration.fragments));
-    Rules { max_bytes: share.unwrap_or(usize::MAX), ..whole }
+    let has_function = has_function(&declaration.policy);
+    Rules { max_bytes: share.unwrap_or(usize::MAX), has_function, ..whole }
 }

@@ -6,6 +6,7 @@ pub(crate) mod capture;
 pub(crate) mod eviction;
 pub(crate) mod fragment;
 pub(crate) mod hub;
+mod judging;
 mod lines;
 pub(crate) mod lists;
 mod lock;
@@ -32,6 +33,7 @@ use crate::shared::callers::Callers;
 use crate::shared::eviction::Caches;
 use crate::shared::fragment::rules;
 use crate::shared::hub::Hub;
+use crate::shared::judging::Judging;
 use crate::shared::lines::Lines;
 use crate::shared::lists::{Entrance, Lists};
 use crate::shared::lock::BellLock;
@@ -108,11 +110,8 @@ pub(crate) struct SharedTable {
     /// itself.
     spread_over: u16,
     judge: ArcSwap<Judge>,
-    /// True if a read of siblings may call a resolver of the program.
-    asks_the_program: AtomicBool,
     functions: Arc<Functions>,
-    /// True while a task resolves siblings.
-    pub(crate) judging: AtomicBool,
+    pub(crate) judging: Judging,
     /// Status of the last sync with each peer that changed anything. If none did, of the first
     /// sync.
     pub(crate) syncs: Mutex<BTreeMap<String, SyncStatus>>,
@@ -251,10 +250,9 @@ impl SharedTable {
             declaration: ArcSwap::from_pointee(declaration.clone()),
             rules: ArcSwap::from_pointee(rules(declaration)),
             spread_over: if declaration.kind == Kind::Bag { 1 } else { declaration.fragments },
-            asks_the_program: judge.asks_the_program().into(),
             judge: ArcSwap::new(judge),
             functions,
-            judging: AtomicBool::new(false),
+            judging: Judging::default(),
             syncs: Mutex::default(),
             records,
             machine: BellLock::new(machine, Machine::note_changes),
@@ -299,11 +297,6 @@ impl SharedTable {
         **self.rules.load()
     }
 
-    /// Returns true if a read of siblings may call a resolver of the program.
-    pub(crate) fn asks_the_program(&self) -> bool {
-        self.asks_the_program.load(Ordering::Relaxed)
-    }
-
     /// Returns the current judge of siblings, which applies the table's policy.
     pub(crate) fn judge(&self) -> Arc<Judge> {
         self.judge.load_full()
@@ -317,7 +310,6 @@ impl SharedTable {
         machine.keyspace.adopt(rules(declaration));
         self.records.set_notes_use(declaration.evict.goes_by_use());
         self.rules.store(Arc::new(rules(declaration)));
-        self.asks_the_program.store(judge.asks_the_program(), Ordering::Relaxed);
         self.declaration.store(Arc::new(declaration.clone()));
         self.records.set_view(Arc::clone(&judge) as _);
         self.judge.store(judge);
@@ -387,9 +379,14 @@ impl SharedTable {
         let mut machine = self.machine.lock();
         machine.table.set_wall(self.now());
         let mut arrival = Arrival::InOrder;
-        feed(&mut |op| match machine.table.take_in(from, op) {
-            Arrival::InOrder => {}
-            other => arrival = other,
+        feed(&mut |op| {
+            if op.entry.mark.outcome {
+                self.judging.yield_to_peer();
+            }
+            match machine.table.take_in(from, op) {
+                Arrival::InOrder => {}
+                other => arrival = other,
+            }
         })?;
         Ok(arrival)
     }

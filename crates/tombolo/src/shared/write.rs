@@ -5,7 +5,6 @@ use super::oversight::overseen;
 use super::queue::Job;
 use super::{Machine, SharedTable};
 use crate::callback::departure::Departure;
-use crate::callback::prepared::{self, Prepared};
 use crate::clock::{now, now_and_nanos};
 use crate::mesh::link::Link;
 use crate::mesh::send_ops;
@@ -190,8 +189,9 @@ impl SharedTable {
             self.spare(transaction);
             run(transaction)
         };
+        let rules = self.rules();
         // A request that waits behind a long call must not be overtaken.
-        let is_leaders = order == Order::Leader || self.rules().is_ordered;
+        let is_leaders = order == Order::Leader || rules.is_ordered;
         let is_busy = || is_leaders && self.queue.is_busy();
         // Asked without the lock first, which a large transaction may hold for seconds.
         if is_leaders && !self.leads() && self.turnstile.is_free() || is_busy() {
@@ -202,10 +202,11 @@ impl SharedTable {
             let refusal = may_write.err().or(is_busy().then_some(WriteError::NotLeader));
             refusal.map(|refusal| Err(refusal.into()))
         };
-        self.run(false, admit, run, |writer, draft, result| match result {
-            None => Some(Err(WriteError::Fragments.into())),
-            Some(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
-            Some(Ok(result)) => match writer.commit(draft, order) {
+        let pace = if rules.has_function { Pace::Asking } else { Pace::Short };
+        self.run(pace, admit, run, |writer, draft, result| match result {
+            Err(unfit) => Some(Err(WriteError::from(unfit).into())),
+            Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
+            Ok(Ok(result)) => match writer.commit(draft, order) {
                 Err(Refusal::Changed) => None,
                 done => {
                     Some(done.map(|seq| (seq, result)).map_err(|it| WriteError::from(it).into()))
@@ -230,17 +231,20 @@ impl SharedTable {
             (is_abandoned || is_ours && !self.callers.wait_for(request.id)).then_some(Served::Stale)
         };
         self.run(
-            call.is_long,
+            if call.is_long { Pace::Long } else { Pace::Short },
             |writer| given_up().or_else(|| writer.early_result(request, call)),
             |transaction| call.run(transaction, run),
             |writer, draft, answer| match answer {
-                Some(answer) => {
+                Ok(answer) => {
                     let served = given_up().or_else(|| writer.answer(request, call, draft, answer));
                     // A long commit is progress too, and its job must not be given up after it.
                     job.map(Job::goes_on);
                     served
                 }
-                None => Some(Served::Reply(Reply::Refused(Refused::Fragments))),
+                Err(Unfit::Strayed) => Some(Served::Reply(Reply::Refused(Refused::Fragments))),
+                // The function may be missing here, and a slow one would hold up the requests for
+                // all other keys. So the asker runs the call, and proposes its writes.
+                Err(Unfit::Undecided) => Some(Served::Reply(Reply::Refused(Refused::NoProcedure))),
             },
         )
     }
@@ -252,21 +256,21 @@ impl SharedTable {
         unless_committing.map(|_locked| self.queue.abandon(since)).unwrap_or_default()
     }
 
-    /// Runs a transaction whose writes the leader is to make. `None` if it used a key of another
-    /// fragment.
+    /// Runs a transaction whose writes the leader is to make.
     pub(crate) fn propose<R, E>(
         &self,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
-    ) -> Option<(Draft, Result<R, E>)> {
+    ) -> Result<(Draft, Result<R, E>), WriteError> {
         let part = Fragments::one(&self.records, self.fragment, self.spread_over);
         let start = self.write(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(part.records(), start);
         self.spare(&mut transaction);
         // A run that failed keeps no writes, so the leader only validates its reads.
         let result = transaction.attempt(run);
+        check_fit(&part, &mut transaction)?;
         let draft = transaction.finish();
         self.write(|writer| writer.reserve(&draft));
-        (!part.has_strayed()).then_some((draft, result))
+        Ok((draft, result))
     }
 
     /// Calls `look` with a transaction that only reads, until it has seen one state of the table.
@@ -287,8 +291,7 @@ impl SharedTable {
         if let Some(result) = (0..FREE_RUNS).find_map(|_| self.look_freely(&mut look)) {
             return result;
         }
-        let locked = || self.peek(|_| look(&mut Transaction::new(&self.records, self.reading())));
-        prepared::without_asking(&mut Prepared::default(), locked).0
+        self.peek(|_| look(&mut Transaction::new(&self.records, self.reading().asking(false))))
     }
 
     /// Does the same as [`SharedTable::look`] for a `look` that may take long, and so is overseen
@@ -312,13 +315,12 @@ impl SharedTable {
         if self.is_strict && self.now() != time {
             return None;
         }
-        let (mut verdicts, result) = prepared::prepare(|| look(&mut transaction));
+        let result = look(&mut transaction);
         if transaction.saw_one_moment() {
             return Some(result);
         }
         let draft = transaction.finish();
-        let holds = || self.peek(|_| draft.holds(&self.records));
-        (prepared::without_asking(&mut verdicts, holds) == (true, true)).then_some(result)
+        self.peek(|_| draft.holds(&self.records)).then_some(result)
     }
 
     /// Returns the conditions of a transaction that reads the table now.
@@ -331,61 +333,80 @@ impl SharedTable {
     }
 
     /// Runs transactions until one is settled. `admit` may give the result before a run. `settle`
-    /// gets the result of a run, which is `None` if the run used a key of another fragment, and
-    /// returns `None` to have another. Both are called under the lock.
-    ///
-    /// `run` is called under the same lock, unless it `is_long` or may call a resolver of the
-    /// program. Either would hold up the table's links.
+    /// gets the result of a run, and returns `None` to have another. Both are called under the
+    /// lock.
     #[inline]
     fn run<R, T>(
         &self,
-        is_long: bool,
+        pace: Pace,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
-        settle: impl Fn(&mut Writer<'_, '_>, Draft, Option<R>) -> Option<T>,
+        settle: impl Fn(&mut Writer<'_, '_>, Draft, Result<R, Unfit>) -> Option<T>,
     ) -> T {
         let part = Fragments::one(&self.records, self.fragment, self.spread_over);
         let records = part.records();
-        let asks_the_program = self.asks_the_program();
-        let free_runs = if is_long || asks_the_program { FREE_RUNS } else { 0 };
+        let free_runs = if pace == Pace::Short { 0 } else { FREE_RUNS };
         for _ in 0..free_runs {
             let start = self.write(|writer| admit(writer).map_or_else(|| Ok(writer.start()), Err));
             let mut transaction = match start {
-                Ok(start) => Transaction::optimistic(records, start),
+                Ok(start) => Transaction::optimistic(records, start.asking(pace == Pace::Asking)),
                 Err(early) => return early,
             };
-            let (mut verdicts, result) = prepared::prepare(|| run(&mut transaction));
-            let result = (!part.has_strayed()).then_some(result);
+            let result = run(&mut transaction);
+            let result = check_fit(&part, &mut transaction).map(|()| result);
             let writes = transaction.written();
             let draft = transaction.finish();
             let bytes = draft.bytes();
-            let commit = |writer: &mut Writer<'_, '_>| {
-                // Siblings that the resolver has not seen are a change, whatever stands in for
-                // them.
-                let validate = || asks_the_program && draft.holds(writer.records);
-                let (_, is_judged) = prepared::without_asking(&mut verdicts, validate);
-                let settle = || is_judged.then(|| settle(writer, draft, result));
-                prepared::without_asking(&mut verdicts, settle).0
-            };
-            if let Some(Some(settled)) = self.hold(writes, bytes, || self.write(commit)) {
+            let commit = |writer: &mut Writer<'_, '_>| settle(writer, draft, result);
+            if let Some(settled) = self.hold(writes, bytes, || self.write(commit)) {
                 return settled;
             }
         }
-        let locked = || {
+        let mut locked = || {
             self.write_over(records, |writer| {
                 admit(writer).unwrap_or_else(|| {
                     let mut transaction = writer.begin();
                     let result = run(&mut transaction);
-                    let result = (!part.has_strayed()).then_some(result);
+                    let result = check_fit(&part, &mut transaction).map(|()| result);
                     settle(writer, transaction.finish(), result).expect("the lock was held")
                 })
             })
         };
-        if free_runs == 0 {
-            return { locked }();
-        }
-        // The newest sibling stands in for the resolver's verdict.
-        let unasked = || prepared::without_asking(&mut Prepared::default(), locked).0;
-        if is_long { self.holds.run(self.congestion(), unasked) } else { unasked() }
+        if pace == Pace::Long { self.holds.run(self.congestion(), locked) } else { locked() }
     }
+}
+
+/// The time that a transaction may take. Only a short one begins under the table's lock, because
+/// that holds up the table's links.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    Short,
+    /// Short, except for its calls of the table's function.
+    Asking,
+    Long,
+}
+
+/// Reason why a run must not be committed, whatever its result.
+enum Unfit {
+    /// The run used a key of another fragment.
+    Strayed,
+    /// The run read siblings without a decision of the table's function.
+    Undecided,
+}
+
+impl From<Unfit> for WriteError {
+    fn from(unfit: Unfit) -> WriteError {
+        match unfit {
+            Unfit::Strayed => WriteError::Fragments,
+            Unfit::Undecided => WriteError::Undecided,
+        }
+    }
+}
+
+#[inline]
+fn check_fit(part: &Fragments<'_>, transaction: &mut Transaction<'_>) -> Result<(), Unfit> {
+    if part.has_strayed() {
+        return Err(Unfit::Strayed);
+    }
+    transaction.check_decided().or(Err(Unfit::Undecided))
 }

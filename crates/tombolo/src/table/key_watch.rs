@@ -1,6 +1,7 @@
 //! Watched keys: the condition of a call, and the wait for an element.
 
 use crate::model::debug_as;
+use crate::model::error::WriteError;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
 use crate::timer;
@@ -8,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use tombolo_data::{Reads, Watched};
+use tombolo_data::{Reads, Records, Watched};
 
 /// The first and the longest pause before another attempt to get an element that this node has.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -77,6 +78,18 @@ impl KeyWatch {
     /// Returns true if this node knows that one of the keys has changed or expired.
     pub fn has_changed(&self) -> bool {
         self.condition().is_none()
+    }
+
+    /// Refuses a key for which readers see a stand-in: the watcher has read it to build on it.
+    pub(crate) fn check_decided(&self) -> Result<(), WriteError> {
+        for (part, watched) in self.parts.iter().filter(|(part, _)| part.rules().has_function) {
+            for key in watched.keys() {
+                if let Some(siblings) = part.records.conflict(key, part.now()) {
+                    part.records.decide(key, &siblings)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.

@@ -145,9 +145,10 @@ impl RawTable {
         self.must_not_be_bag()?;
         self.must_not_be_typed()?;
         let part = self.part(key);
+        unless_changed.iter().try_for_each(|watch| watch.check_decided())?;
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
         let is_known = self.engine().procedures.find(procedure).is_some();
-        if is_known && !long && unless_changed.is_empty() && !part.asks_the_program() {
+        if is_known && !long && unless_changed.is_empty() && !part.rules().has_function {
             let run = |at: &mut Transaction<'_>| {
                 Ok::<_, WriteError>(self.engine().run_procedure(part, &plain, None, at)?)
             };
@@ -224,7 +225,7 @@ impl RawTable {
             // A run on a strict table needs the leader's time.
             self.barrier(timeout).await?;
             if let Some(done) =
-                self.submit(part, part.propose(&mut run), ack, timeout, begun).await?
+                self.submit(part, part.propose(&mut run)?, ack, timeout, begun).await?
             {
                 return Ok(done);
             }
@@ -236,12 +237,11 @@ impl RawTable {
     async fn submit<R, E: From<WriteError>>(
         &self,
         part: &SharedTable,
-        proposed: Option<(Draft, Result<R, E>)>,
+        (draft, result): (Draft, Result<R, E>),
         ack: Ack,
         timeout: Duration,
         begun: Instant,
     ) -> Result<Option<(Acked, R)>, E> {
-        let (draft, result) = proposed.ok_or(WriteError::Fragments)?;
         let mut argument = Vec::new();
         let call = data::Call::of_proposal(draft, &mut argument);
         match self.ask_leader(part, call, ack, timeout).await {
@@ -292,6 +292,7 @@ impl RawTable {
             Err(WriteError::NotLeader) => return Ok(None),
             // Requests wait for the end of a pause.
             Err(WriteError::Paused) if is_leaders => return Ok(None),
+            Err(WriteError::Undecided) => return Err(WriteError::Undecided.into()),
             Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
         };
         let Some(receipt) = receipt else { return Ok(Some((Acked::default(), result))) };
@@ -406,7 +407,12 @@ impl RawTable {
         }
         let mut argument = Vec::new();
         let call = data::Call::of_operations(ops, &mut argument);
-        let (acked, answer) = self.ask(part, call, ack, timeout).await?;
+        let (acked, answer) = match self.ask(part, call, ack, timeout).await {
+            Err(WriteError::Refused(Refused::NoProcedure)) => {
+                return Ok(Box::pin(self.propose(part, ack, timeout, run)).await?.0);
+            }
+            answered => answered?,
+        };
         *results = data::Call::results(&answer).ok_or(WriteError::Lost)??;
         Ok(acked?)
     }

@@ -2,6 +2,7 @@
 
 use super::Table;
 use super::{Insert, Write};
+use crate::clock::now;
 use crate::codec::{DecodeError, EncodesAs, is_value};
 use crate::model::error::WriteError;
 use crate::model::receipt::Acked;
@@ -10,7 +11,7 @@ use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::Refused;
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order, Records as _};
 
 /// Result of [`Table::compare_and_set`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -263,7 +264,7 @@ where
     /// # Errors
     ///
     /// As [`Table::insert_new`]. The records before the failed one stay changed, those after it are
-    /// not changed.
+    /// not changed. Only [`WriteError::Undecided`] comes after all other records were changed.
     ///
     /// # Cancel safety
     ///
@@ -272,15 +273,19 @@ where
         &self,
         mut change: impl FnMut(&K, V) -> Option<V>,
     ) -> Result<usize, WriteError> {
-        let mut changed = 0;
+        let mut changed = Ok(0);
         for key in self.latest().await?.keys() {
             let key = key?;
             let encoded = self.codec.key::<K, _>(&key)?;
             // A record that was deleted meanwhile stays deleted.
             let change = |value: Option<V>| value.and_then(|value| change(&key, value));
-            changed += usize::from(self.change(encoded, change, true).await?.1);
+            changed = match self.change(encoded, change, true).await {
+                Ok((_, is_changed)) => changed.map(|count| count + usize::from(is_changed)),
+                Err(WriteError::Undecided) => Err(WriteError::Undecided),
+                Err(error) => return Err(error),
+            };
         }
-        Ok(changed)
+        changed
     }
 
     /// Returns the new value of the key, and true if it differs from the old one. With `lazy` the
@@ -302,8 +307,8 @@ where
                 _ => false,
             };
             // Without `lazy` the leader has to confirm the value, because this copy may be
-            // outdated.
-            if same && lazy {
+            // outdated. So it has if the value may stand in for undecided siblings.
+            if same && lazy && self.raw.part(&key).records.conflict(&key, now()).is_none() {
                 return Ok((new, false));
             }
             // The leader writes only if the key still holds the value that `change` was given.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
 use tombolo::status::DiscoveryPhase;
-use tombolo::{Ack, Declaration, Node, NodeEvent, Policy};
+use tombolo::{Ack, Declaration, Node, NodeEvent, Policy, WriteError};
 
 /// Blocks a callback until the test opens the gate.
 #[derive(Clone, Default)]
@@ -154,11 +154,10 @@ async fn a_resolver_that_blocks_is_named_with_its_table() {
     .await;
     replicates(&one, &other).await;
     replicates(&other, &one).await;
-    // Clients can still read and write the key. They see the newest value.
+    // Readers see the newest value, on which no write may build.
     let table = one.raw_table("s").unwrap();
     assert!(value(&table, b"k").is_some());
-    let (_, seen) = transact(&table, |at| at.get(b"k")).unwrap();
-    assert_eq!(seen, value(&table, b"k"));
+    assert_eq!(transact(&table, |at| at.append(b"k", b"3")), Err(WriteError::Undecided));
     let receipt = other.raw_table("s").unwrap().insert(b"other", b"v", None).unwrap();
     let far = other.raw_table("s").unwrap();
     far.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
@@ -189,7 +188,7 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
     let written = tokio::time::timeout(PATIENCE, writer).await;
     gate.0.store(true, SeqCst);
     written.expect("the table is not locked").unwrap().unwrap();
-    assert!(matches!(renamed.await.unwrap(), Ok((Some(_), true))));
+    assert_eq!(renamed.await.unwrap(), Err(WriteError::Undecided), "the resolver keeps both");
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -48,6 +48,7 @@ mod topics;
 mod transactions;
 mod typed;
 mod typed_transactions;
+mod undecided;
 mod versions;
 mod watches;
 mod writes;

@@ -398,8 +398,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "8: every node resolves",
         seeds: 0,
         file: "node/machine/mod.rs",
-        right: "*cx.resolver() == cx.settings.id;",
-        wrong: "*cx.resolver() == cx.settings.id || true;",
+        right: "**peer < cx.settings.id",
+        wrong: "**peer < cx.settings.id && false",
     },
     Mutant {
         name: "8: a delete of siblings is remembered",

@@ -250,11 +250,12 @@ impl<T: Tables> Node<T> {
         let known = &cx.catalog[table];
         let has_siblings = cx.catalog.with(table, |machine| machine.has_siblings());
         if has_siblings {
-            let resolves = *cx.resolver() == cx.settings.id;
+            let rank = cx.joined_peers().filter(|peer| **peer < cx.settings.id).count();
             // Tables that hide write no outcomes: siblings may have several owners, and an outcome
             // has only one.
             let keeps = known.declaration.owner_down == OwnerDown::Keep;
-            cx.effects.push(Effect::Judge { table, leads: resolves && keeps && known.writable });
+            cx.effects
+                .push(Effect::Judge { table, rank: (keeps && known.writable).then_some(rank) });
         }
         let rests = known.writable
             && !has_siblings

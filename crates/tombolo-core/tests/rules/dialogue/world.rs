@@ -273,7 +273,7 @@ impl World {
                     self.node(name).with(table, |table| table.adopt(&declaration, epochs));
                     self.tell(name, &format!("writes {known} in epoch {epoch} from now on"));
                 }
-                Effect::Judge { table, leads } => self.judge(name, table, leads),
+                Effect::Judge { table, rank } => self.judge(name, table, rank == Some(0)),
                 Effect::Override { table, exclusive } => {
                     self.override_writes(name, table, &exclusive)
                 }

@@ -243,6 +243,10 @@ impl Connection {
                     self.parse_again();
                     return Step::Long;
                 }
+                // The commands behind the one that failed have not run, and may still succeed.
+                Err(failure) if Answer::has_failed(&answer) => {
+                    return self.end_each(&pipeline, iter::once(Err(failure)));
+                }
                 Err(failure) => failure,
             },
             Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))) => {

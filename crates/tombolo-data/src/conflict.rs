@@ -1,0 +1,64 @@
+//! Reads of keys whose siblings a function of the program decides (rule 8).
+//!
+//! Without a decision the newest sibling stands in, as it does for readers. A write that built on
+//! it would replace the other siblings unseen. So the transaction notes that it must not commit.
+
+use crate::error::TransactionError;
+use crate::transaction::Transaction;
+use tombolo_core::Entry;
+
+impl Transaction<'_> {
+    /// Returns true if the transaction may call the table's function.
+    #[inline]
+    pub fn asks(&self) -> bool {
+        self.start.asks
+    }
+
+    /// Checks the reads since the last call. Call it before the commit.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::Undecided`] if one has shown a stand-in. Drop the writes since then.
+    #[inline]
+    pub fn check_decided(&mut self) -> Result<(), TransactionError> {
+        if std::mem::take(&mut self.is_undecided) {
+            Err(TransactionError::Undecided)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Reads a record for a write that replaces it, whatever its value. Returns true if it has one.
+    pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
+        let before = self.is_undecided;
+        let has_value = self.record(record, |entry| entry.is_some());
+        self.is_undecided = before;
+        has_value
+    }
+
+    /// See [`Records::conflict`](crate::Records::conflict).
+    #[inline]
+    pub(crate) fn conflict(&self, record: &[u8]) -> Option<Vec<Entry>> {
+        self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
+    }
+
+    /// Returns the entry that the siblings of a conflict show.
+    #[cold]
+    pub(crate) fn read_conflict(
+        &mut self,
+        record: &[u8],
+        mut siblings: Vec<Entry>,
+    ) -> Option<Entry> {
+        if let Some(reads) = &mut self.reads {
+            reads.note_conflict(record, &siblings);
+            self.version = None;
+        }
+        if self.asks()
+            && let Ok(decided) = self.records.decide(record, &siblings)
+        {
+            return decided.filter(|entry| entry.as_ref().is_visible(self.start.now));
+        }
+        self.is_undecided = self.writes.is_some();
+        siblings.pop()
+    }
+}

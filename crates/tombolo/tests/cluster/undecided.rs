@@ -1,0 +1,119 @@
+//! Writes to keys with siblings, where the table's function is missing or fails.
+
+use crate::common::{builder, cut_apart, declared, heal_all, start, until, whole};
+use parking_lot::RwLock;
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo::admin::AdminError;
+use tombolo::{Compared, Consistency, Declaration, Node, Table, WriteError};
+
+/// Each bit of a value is an item.
+type Carts = Table<u32, u8>;
+
+/// The key for which the resolver panics.
+const PANICS: u32 = 0;
+/// The key for which the resolver waits at its gate.
+const HANGS: u32 = 1;
+
+/// Starts n1, which leads and has no functions, and two programs.
+async fn beside_a_daemon(gate: &Arc<RwLock<()>>) -> Vec<Node> {
+    let mut nodes = vec![start("n1", &[]).await];
+    for name in ["n2", "n3"] {
+        let gate = Arc::clone(gate);
+        let program = builder(name).resolver_of("union", move |key: &u32, carts: Vec<u8>| {
+            assert_ne!(*key, PANICS);
+            let _passed = (*key == HANGS).then(|| gate.read());
+            carts.into_iter().reduce(|all, cart| all | cart)
+        });
+        let program = program.version_of("size", |cart: &u8| u64::from(*cart).into());
+        nodes.push(program.join([nodes[0].status().address]).start().await.unwrap());
+    }
+    whole(&nodes).await;
+    nodes
+}
+
+async fn open(nodes: &[Node], declaration: Declaration) -> Vec<Carts> {
+    let mut tables = Vec::new();
+    for node in nodes {
+        tables.push(node.table_with("carts", declaration.clone()).await.unwrap());
+    }
+    tables
+}
+
+/// Gives each key the siblings `older` and 2.
+async fn conflict(nodes: &[Node], tables: &[Carts], keys: u32, older: u8) {
+    cut_apart(&nodes[..2], &nodes[2..]);
+    until("n3 is alone", || nodes[2].other_nodes().is_empty()).await;
+    tables[1].insert_many((0..keys).map(|key| (key, older))).await.unwrap();
+    tables[2].insert_many((0..keys).map(|key| (key, 2))).await.unwrap();
+    heal_all(nodes);
+}
+
+async fn all_have_siblings(nodes: &[Node], keys: usize) {
+    let count = |node: &Node| node.status().tables.iter().map(|it| it.siblings).sum::<usize>();
+    until("the siblings are as expected", || nodes.iter().all(|node| count(node) == keys)).await;
+}
+
+/// Makes one kind of write to each of the keys from 2 on. Returns the values that they built on.
+async fn dependent_writes(carts: &Carts) -> [Result<Option<u8>, WriteError>; 6] {
+    let swapped = carts.compare_and_set(&2, Some(&3), Some(&7)).await;
+    let added = carts.transaction(|t| {
+        let held = t.get(&3)?;
+        t.insert(&3, &7).map(|()| held)
+    });
+    [
+        swapped.map(|it| matches!(it, Compared::Set(_)).then_some(3)),
+        added.await,
+        carts.update(&4, |held| Some(held? + 4)).await.map(|new| Some(new? - 4)),
+        carts.take(&5).await,
+        carts.replace(&6, &7).await.map(|it| it.previous.unwrap()),
+        carts.touch(&7, Duration::from_secs(3_600)).await.map(|_| carts.get(&7).unwrap()),
+    ]
+}
+
+async fn writes_need_the_function(policy: &str, older: u8, consistency: Consistency) {
+    let nodes = beside_a_daemon(&Arc::default()).await;
+    let tables = open(&nodes, Declaration { consistency, ..declared(policy) }).await;
+    // No outcome is written while a member is down.
+    let absent = start("n4", &[&nodes[0]]).await;
+    until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
+    drop(absent);
+    conflict(&nodes, &tables, 9, older).await;
+    all_have_siblings(&nodes, 9).await;
+
+    assert_eq!(dependent_writes(&tables[0]).await, [const { Err(WriteError::Undecided) }; 6]);
+    assert!(matches!(nodes[0].admin().choose_side("carts"), Err(AdminError::Siblings(_))));
+    assert_eq!(dependent_writes(&tables[1]).await, [const { Ok(Some(3)) }; 6]);
+    tables[0].remove(&8).await.unwrap();
+    all_have_siblings(&nodes, 2).await;
+    assert_eq!(tables[0].update_all(|_, _| None).await, Err(WriteError::Undecided));
+    assert_eq!(tables[0].len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_builds_on_the_decided_value_or_is_refused() {
+    tokio::join!(
+        writes_need_the_function("resolve(union)", 1, Consistency::Eventual),
+        writes_need_the_function("resolve(union)", 1, Consistency::Ordered),
+        writes_need_the_function("last_version(size)", 3, Consistency::Ordered),
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[expect(clippy::await_holding_lock, reason = "the lock holds up the resolver")]
+async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
+    let gate = Arc::default();
+    let nodes = beside_a_daemon(&gate).await;
+    let tables = open(&nodes, declared("resolve(union)")).await;
+    let closed = gate.write();
+    conflict(&nodes, &tables, 1_000, 1).await;
+    until("the resolver hangs", || !nodes[1].status().long_tasks.is_empty()).await;
+    for key in [PANICS, HANGS] {
+        assert_eq!(tables[1].take(&key).await, Err(WriteError::Undecided));
+        assert_eq!(tables[1].get(&2), Ok(Some(3)));
+    }
+    all_have_siblings(&nodes, 2).await;
+    drop(closed);
+    all_have_siblings(&nodes, 1).await;
+    assert!((1..1_000).all(|key| tables[0].get(&key) == Ok(Some(3))));
+}
