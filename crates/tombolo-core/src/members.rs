@@ -479,7 +479,7 @@ impl Members {
     }
 
     /// The processes that this node reaches by links, directly or through others.
-    fn reached(&self) -> BTreeSet<Incarnation> {
+    pub fn reached(&self) -> BTreeSet<Incarnation> {
         let mut reached: BTreeSet<Incarnation> = BTreeSet::new();
         let mut next: Vec<Incarnation> = self.me.member.linked_to.clone();
         while let Some(one) = next.pop() {

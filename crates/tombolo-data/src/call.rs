@@ -136,6 +136,11 @@ impl<'a> Call<'a> {
         Some(Call { argument, ..call })
     }
 
+    /// Returns true for a call from [`Call::of_proposal`].
+    pub fn is_proposal(&self) -> bool {
+        self.procedure == PROPOSAL
+    }
+
     /// Returns true if the call has watched keys, which must not have come and gone.
     pub fn watches(&self) -> bool {
         self.condition.checked(Incarnation::LOG).is_some()

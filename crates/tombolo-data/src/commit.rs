@@ -177,8 +177,15 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
         // The asker owns the records, which matters in tables with `owner_down=hide`.
         let owner = request.map(|(request, _)| request.id.origin);
+        let me = self.table.me();
         let changes = writes.steps().map(|(record, write)| match write.change(owner) {
             Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
+            // With the rank of the old value, it loses against a write that has not arrived yet.
+            Change::Put { value, expires, owner }
+                if writes.is_spared.is_some() && !record.starts_with(&RESERVED) =>
+            {
+                (record, Change::Renew { value, expires, owner: owner.unwrap_or(me) })
+            }
             change => (record, change),
         });
         self.make_room(changes.clone(), &|key| writes.concern(key))?;

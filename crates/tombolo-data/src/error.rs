@@ -64,4 +64,7 @@ pub enum TransactionError {
          decide with `tombolo resolve`"
     )]
     Undecided,
+    /// A clean-up after a node would have changed a record that it must spare.
+    #[error("the node has returned and may have written this key since; leave the key as it is")]
+    Spared,
 }

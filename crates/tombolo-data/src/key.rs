@@ -102,6 +102,7 @@ impl Transaction<'_> {
         if self.is_reserved(key) || deadline.is_some_and(|at| at <= self.start.now) {
             return self.delete(key).map(drop);
         }
+        self.check_members(key)?;
         self.renew(key, deadline)?;
         match self.collection(key).filter(|found| found.of().is_some()) {
             Some(found) => self.put_lifetime(key, Some(&*found), deadline),

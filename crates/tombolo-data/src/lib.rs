@@ -42,6 +42,7 @@ mod scan;
 mod set;
 mod slots;
 mod sorted_set;
+mod sparing;
 pub mod stored;
 mod stream;
 mod string;

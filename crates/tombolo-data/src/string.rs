@@ -68,6 +68,7 @@ impl Transaction<'_> {
         if self.is_reserved(key) {
             return Err(TransactionError::Reserved);
         }
+        self.check_members(key)?;
         self.write(key, Kind::Put(None), value, expires.map(millis_at))?;
         self.remove_members(key).map(drop)
     }

@@ -212,16 +212,6 @@ impl<'a> Transaction<'a> {
         self.meter = Some(meter);
     }
 
-    /// Makes deletes leave the records in place for whose keys `is_spared` returns true. The other
-    /// deletes lose against every concurrent write that replaced the value, under any policy.
-    pub fn spare(&mut self, is_spared: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
-        // A clear marker would delete all members of a collection.
-        self.start.few = usize::MAX;
-        if let Some(writes) = &mut self.writes {
-            writes.is_spared = Some(Box::new(is_spared));
-        }
-    }
-
     /// The meter of the transaction's work, if it has one.
     #[inline]
     pub fn meter(&self) -> Option<&Meter> {
@@ -459,14 +449,13 @@ impl<'a> Transaction<'a> {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
         }
         self.charge(WRITE, size)?;
+        if self.is_sparing() && !self.may_write(record, kind, value)? {
+            return Ok(());
+        }
         let (writes, room) =
             self.writes.as_mut().zip(self.start.room).ok_or(TransactionError::ReadOnly)?;
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
-        }
-        if kind == Kind::Delete && writes.is_spared.as_ref().is_some_and(|spared| spared(record)) {
-            writes.spared += 1;
-            return Ok(());
         }
         let expires = self.start.rules.expiry(expires, self.start.now);
         writes.set(record, is_part, kind, value, expires);

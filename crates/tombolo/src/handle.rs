@@ -1,5 +1,6 @@
 //! Ownership of a running engine.
 
+use crate::callback::guard::Guard;
 use crate::engine::Engine;
 use crate::model::error::StopReason;
 use crate::strays::Strays;
@@ -15,7 +16,16 @@ pub(crate) struct Handle {
     pub(crate) strict: Arc<Strict>,
     pub(crate) strays: Arc<Strays>,
     /// Set when the node begins to leave, and cancelled when that is complete.
-    pub(crate) left: OnceLock<CancellationToken>,
+    pub(crate) left: Arc<OnceLock<CancellationToken>>,
+    /// The guard of all writes, in the handle of a hook.
+    pub(crate) guard: Option<Arc<Guard>>,
+    /// `None` in a handle that is [lent](Handle::lend).
+    _owner: Option<Owner>,
+}
+
+/// Stops an engine when it is dropped.
+struct Owner {
+    engine: Arc<Engine>,
     /// Sender that ends the engine's own thread, if it has one.
     thread: Option<oneshot::Sender<()>>,
 }
@@ -26,11 +36,32 @@ impl Handle {
         strict: Arc<Strict>,
         thread: Option<oneshot::Sender<()>>,
     ) -> Arc<Handle> {
-        Arc::new(Handle { engine, strict, strays: Arc::default(), left: OnceLock::new(), thread })
+        let owner = Owner { engine: Arc::clone(&engine), thread };
+        Arc::new(Handle {
+            engine,
+            strict,
+            strays: Arc::default(),
+            left: Arc::default(),
+            guard: None,
+            _owner: Some(owner),
+        })
+    }
+
+    /// Returns a handle that does not keep the engine running, so that its tasks may hold it.
+    pub(crate) fn lend(&self, guard: Option<Arc<Guard>>) -> Arc<Handle> {
+        let engine = Arc::clone(&self.engine);
+        Arc::new(Handle {
+            engine,
+            strict: Arc::clone(&self.strict),
+            strays: Arc::clone(&self.strays),
+            left: Arc::clone(&self.left),
+            guard,
+            _owner: None,
+        })
     }
 }
 
-impl Drop for Handle {
+impl Drop for Owner {
     fn drop(&mut self) {
         self.engine.stop(StopReason::Left);
         if let Some(thread) = self.thread.take() {

@@ -43,6 +43,7 @@ pub use database::{
 pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
 pub use model::start_error::StartError;
+pub use node::departure::Departure;
 pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
 pub use table::dump::DumpError;

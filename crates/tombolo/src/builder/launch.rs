@@ -1,7 +1,6 @@
 //! Starting a node from its builder.
 
 use super::NodeBuilder;
-use crate::callback::departure::Departure;
 use crate::callback::events::{Hook, NodeEvent, run_hook};
 use crate::clock::{now, steady, unix_micros};
 use crate::engine::discovery::{self, Search};
@@ -15,6 +14,7 @@ use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::start_error::StartError;
 use crate::node::Node;
+use crate::node::departure::Departure;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
 use crate::{strict, timer};
@@ -95,11 +95,34 @@ impl NodeBuilder {
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
         let is_blank = found.as_ref().is_some_and(Found::is_empty) && !self.begin.at_once;
-        let id = next_process(name, found.as_ref(), self.started_after);
+        let (predecessor, id) = next_process(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address, level).await?;
+        let parts = self.parts(local, predecessor, expected);
+        let (engine, orders) = Engine::new(parts, runtime.clone());
+        engine.is_blank.store(is_blank && expected.least > 1, Relaxed);
+        // Load before the tasks start, because nothing else may write to a table while it loads.
+        if let (Some(keeper), Some(found)) = (&snapshots, found) {
+            let loader = Arc::clone(keeper);
+            let into = Arc::clone(&engine);
+            blocking(runtime, move || loader.load(&into, found)).await??;
+            engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
+        }
+        let strict = strict::start(&engine, dir);
+        let pulse =
+            Pulse::start(Arc::clone(&engine.mesh), self.detector).map_err(StartError::Thread)?;
+        let handle = Handle::new(Arc::clone(&engine), strict, thread);
+        let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
+        spawn_hooks(&node, self.hooks, self.down_hooks);
+        spawn_tasks(&engine, listener, orders, pulse);
+        discovery::spawn(&search(&engine), backends);
+        Ok(node)
+    }
+
+    /// Creates the node machine, and the other parts of the engine.
+    fn parts(&self, local: Local, predecessor: Option<NodeId>, expected: Expected) -> Parts {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
-        let common = Common::new(self.functions, self.max_memory);
+        let common = Common::new(Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
@@ -114,7 +137,7 @@ impl NodeBuilder {
         let settings = Settings {
             forget_after: self.forget_after.as_millis() as u64,
             max_drift,
-            begin: self.begin,
+            begin: self.begin.clone(),
             reconnect: self.reconnect,
             clock_interval: self.detector.clock_interval().as_millis() as u64,
             ..Settings::new(id.clone(), address.clone())
@@ -122,24 +145,17 @@ impl NodeBuilder {
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
         let detector = self.detector;
-        let parts =
-            Parts { local, common, registry, node, throttle, detector, begin_after, expected };
-        let (engine, orders) = Engine::new(parts, runtime.clone());
-        engine.is_blank.store(is_blank && expected.least > 1, Relaxed);
-        // Load before the tasks start, because nothing else may write to a table while it loads.
-        if let (Some(keeper), Some(found)) = (&snapshots, found) {
-            let loader = Arc::clone(keeper);
-            let into = Arc::clone(&engine);
-            blocking(runtime, move || loader.load(&into, found)).await??;
-            engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
+        Parts {
+            predecessor,
+            local,
+            common,
+            registry,
+            node,
+            throttle,
+            detector,
+            begin_after,
+            expected,
         }
-        let strict = strict::start(&engine, dir);
-        let pulse = Pulse::start(Arc::clone(&engine.mesh), detector).map_err(StartError::Thread)?;
-        spawn_hooks(&engine, self.hooks, self.down_hooks);
-        spawn_tasks(&engine, listener, orders, pulse);
-        discovery::spawn(&search(&engine), backends);
-        let ack = (self.ack, self.ack_timeout);
-        Ok(Node { handle: Handle::new(engine, strict, thread), ack, snapshots })
     }
 
     /// Returns the sources of addresses, and the number of nodes that the settings expect.
@@ -220,12 +236,17 @@ impl NodeBuilder {
     }
 }
 
-/// Returns the identity of this process. Its start time is later than that of the previous process,
+/// Returns the process that wrote the snapshots, and this one. The start time of this one is later,
 /// even if the clock was set back.
-fn next_process(name: String, found: Option<&Found>, started_after: u64) -> NodeId {
-    let before = found.and_then(|found| found.newest_start(&name));
-    let before = before.unwrap_or(0).max(started_after);
-    NodeId { name, started: before.saturating_add(1).max(unix_micros()) }
+fn next_process(
+    name: String,
+    found: Option<&Found>,
+    started_after: u64,
+) -> (Option<NodeId>, NodeId) {
+    let saved = found.and_then(|found| found.newest_start(&name));
+    let predecessor = saved.map(|started| NodeId { name: name.clone(), started });
+    let before = saved.unwrap_or(0).max(started_after);
+    (predecessor, NodeId { name, started: before.saturating_add(1).max(unix_micros()) })
 }
 
 fn search(engine: &Arc<Engine>) -> Arc<Search> {
@@ -245,15 +266,13 @@ fn search(engine: &Arc<Engine>) -> Arc<Search> {
     })
 }
 
-fn spawn_hooks(engine: &Engine, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Arc<Departure>>>) {
+fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Departure>>) {
+    let engine = node.engine();
     for hook in all {
         let events = engine.events.all(engine.running.clone());
         engine.runtime.spawn(run_hook(events, hook, Arc::clone(&engine.tasks)));
     }
-    for hook in down {
-        let departures = engine.events.departures(engine.running.clone());
-        engine.runtime.spawn(run_hook(departures, hook, Arc::clone(&engine.tasks)));
-    }
+    down.into_iter().for_each(|hook| node.call_when_down(hook));
 }
 
 fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, pulse: Pulse) {

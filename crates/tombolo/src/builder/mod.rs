@@ -2,7 +2,6 @@
 
 mod launch;
 
-use crate::callback::departure::Departure;
 use crate::callback::events::{Hook, NodeEvent};
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::codec::{Codec, decode_value};
@@ -11,6 +10,7 @@ use crate::model::receipt::Ack;
 #[cfg(feature = "tls")]
 use crate::model::start_error::StartError;
 use crate::node::Node;
+use crate::node::departure::Departure;
 use crate::swim::detector::Detector;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -48,7 +48,7 @@ pub struct NodeBuilder {
     max_memory: Option<u64>,
     functions: Arc<Functions>,
     hooks: Vec<Hook<NodeEvent>>,
-    down_hooks: Vec<Hook<Arc<Departure>>>,
+    down_hooks: Vec<Hook<Departure>>,
     data_dir: Option<PathBuf>,
     snapshot_every: Duration,
     on_current_runtime: bool,
@@ -439,40 +439,40 @@ impl NodeBuilder {
         self
     }
 
-    /// Calls `hook` with the name of every node that went down or said goodbye.
+    /// Calls `hook` for every node that goes down or says goodbye.
+    ///
+    /// Some seconds after the start it is also called for the processes that are gone already, as
+    /// the snapshots and the peers tell. One of them may have had this node's name. So a hook must
+    /// be fit to run again for a node that was cleaned up after.
     ///
     /// Each call has a thread of its own, where it may await and block, and ends before the next
     /// begins. In tables that hide the records of owners that are down, these records are hidden
     /// before the call. A panic is reported once, and the hook is called again for the next node.
     /// While a call takes more than a second, [`Status::long_tasks`](crate::Status) lists it.
     ///
-    /// The node may return while the hook runs. No write, transaction or procedure that the hook
-    /// calls removes a record that the node wrote after it went down, by whatever way the record
-    /// arrives. Other tasks of the program remove what they are told, also if the hook starts them.
+    /// The node may return while the hook or its tasks run. Open the tables through
+    /// [`Departure::guarded`], so that no write harms what the node has written since.
     ///
     /// [`Table::remove_when_down`](crate::Table::remove_when_down) cleans a table without a hook.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::sync::OnceLock;
-    /// # use tombolo::{Node, Table};
-    /// static ADDRESSES: OnceLock<Table<String, String>> = OnceLock::new();
-    /// let builder = Node::builder().on_node_down(async |name| {
-    ///     let Some(addresses) = ADDRESSES.get() else { return };
-    ///     if let Err(error) = addresses.remove(name).await {
-    ///         eprintln!("the address of {name} may stay: {error}");
+    /// # use tombolo::Node;
+    /// let builder = Node::builder().on_node_down(async |down| {
+    ///     let Ok(homes) = down.guarded().table::<String, String>("homes").await else { return };
+    ///     if let Err(error) = homes.remove(down.name()).await {
+    ///         eprintln!("the home of {} may stay: {error}", down.name());
     ///     }
     /// });
     /// let node = builder.name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let _ = ADDRESSES.set(node.table("addresses").await?);
     /// # Ok(())
     /// # }
     /// ```
     #[must_use]
-    pub fn on_node_down(mut self, hook: impl AsyncFn(&str) + Send + 'static) -> Self {
-        let call = move |down: &Arc<Departure>| {
-            down.during(|| tokio::runtime::Handle::current().block_on(hook(&down.node.name)));
+    pub fn on_node_down(mut self, hook: impl AsyncFn(Departure) + Send + 'static) -> Self {
+        let call = move |down: &Departure| {
+            tokio::runtime::Handle::current().block_on(hook(down.clone()));
         };
         let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
         self.down_hooks.push(Hook { name, call: Box::new(call) });

@@ -1,6 +1,6 @@
 //! Events of a node, and the hooks that are called with them.
 
-use crate::callback::departure::Departure;
+use crate::callback::guard::Guard;
 use crate::callback::tasks::Tasks;
 use futures_core::Stream;
 use std::fmt;
@@ -114,7 +114,7 @@ pub enum NodeEvent {
 #[derive(Clone)]
 pub(crate) struct Events {
     sender: broadcast::Sender<NodeEvent>,
-    departures: broadcast::Sender<Arc<Departure>>,
+    departures: broadcast::Sender<Arc<Guard>>,
 }
 
 impl Default for Events {
@@ -130,7 +130,7 @@ impl Events {
     }
 
     /// Tells of a member that went down. `departure` is called only if there is a listener.
-    pub(crate) fn tell_departure(&self, departure: impl FnOnce() -> Departure) {
+    pub(crate) fn tell_departure(&self, departure: impl FnOnce() -> Guard) {
         if self.departures.receiver_count() > 0 {
             let _ = self.departures.send(Arc::new(departure()));
         }
@@ -144,7 +144,7 @@ impl Events {
         Listener { receiver: self.sender.subscribe(), running }
     }
 
-    pub(crate) fn departures(&self, running: CancellationToken) -> Listener<Arc<Departure>> {
+    pub(crate) fn departures(&self, running: CancellationToken) -> Listener<Arc<Guard>> {
         Listener { receiver: self.departures.subscribe(), running }
     }
 }
@@ -224,23 +224,29 @@ pub(crate) struct Hook<E> {
     pub(crate) call: Box<dyn Fn(&E) + Send>,
 }
 
-/// Calls one hook with each event in turn, on threads that may block. A hook that panics is called
-/// again with the next event. A slow hook delays only its own next events.
-pub(crate) async fn run_hook<E: Clone + Send + 'static>(
-    mut events: Listener<E>,
-    mut hook: Hook<E>,
+impl<E: Send + 'static> Hook<E> {
+    /// Calls the hook on a thread that may block. Returns it for the next event, also after a
+    /// panic. `None` if the runtime shuts down.
+    pub(crate) async fn run(self, event: E, tasks: &Arc<Tasks>) -> Option<Hook<E>> {
+        let tasks = Arc::clone(tasks);
+        // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
+        let call = tokio::task::spawn_blocking(move || {
+            // `Tasks::call` has already reported a panic.
+            let _ = tasks.call(&self.name, None, || (self.call)(&event));
+            self
+        });
+        call.await.ok()
+    }
+}
+
+/// Calls one hook with each event in turn. A slow hook delays only its own next events.
+pub(crate) async fn run_hook(
+    mut events: Listener<NodeEvent>,
+    mut hook: Hook<NodeEvent>,
     tasks: Arc<Tasks>,
 ) {
     while let Some(event) = events.next().await {
-        // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
-        let tasks = Arc::clone(&tasks);
-        let call = tokio::task::spawn_blocking(move || {
-            // `Tasks::call` has already reported a panic.
-            let _ = tasks.call(&hook.name, None, || (hook.call)(&event));
-            hook
-        });
-        // Panics are caught above, so the task fails only if the runtime shuts down.
-        let Ok(called) = call.await else { return };
+        let Some(called) = hook.run(event, &tasks).await else { return };
         hook = called;
     }
 }

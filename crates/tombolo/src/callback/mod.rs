@@ -1,7 +1,7 @@
 //! Functions of the program that the node calls: hooks, resolvers and version functions.
 
-pub(crate) mod departure;
 pub(crate) mod events;
+pub(crate) mod guard;
 pub(crate) mod policy;
 pub(crate) mod resolve;
 pub(crate) mod tasks;

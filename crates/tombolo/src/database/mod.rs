@@ -144,7 +144,9 @@ impl Database {
 
     /// Returns the lock under `key`. A new lock is free.
     pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
-        Lock { place: self.place(key) }
+        // A holder changes only its own token, which a guard may take for the other node's.
+        let raw = if self.raw.guard().is_some() { self.raw.lend() } else { self.raw.clone() };
+        Lock { place: Place { raw, ..self.place(key) } }
     }
 
     /// Returns true if `key` holds something.

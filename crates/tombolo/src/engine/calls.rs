@@ -1,6 +1,6 @@
 //! Execution of requests, for this node and for others (rule 12).
 
-use crate::callback::departure::Departure;
+use crate::callback::guard::Guard;
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::model::error::WriteError;
@@ -100,22 +100,18 @@ impl Engine {
     pub(crate) async fn propose(
         self: &Arc<Self>,
         table: &Arc<SharedTable>,
+        guard: Option<Arc<Guard>>,
         encoded: Arc<[u8]>,
     ) -> Result<(Draft, Result<Vec<u8>, WriteError>), WriteError> {
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
-        let departure = Departure::current();
         let propose = move || {
             let call = Call::decode(&encoded).expect("this node has encoded the call");
             let run =
                 |at: &mut Transaction<'_>, _: &[u8]| engine.run_procedure(&table, &call, None, at);
-            table.propose(|transaction| Ok(call.run(transaction, &run)?))
+            table.propose(guard.as_ref(), |transaction| Ok(call.run(transaction, &run)?))
         };
-        let proposed = self.runtime.spawn_blocking(move || match departure {
-            Some(departure) => departure.during(propose),
-            None => propose(),
-        });
-        proposed.await.unwrap_or(Err(WriteError::Stopped))
+        self.runtime.spawn_blocking(propose).await.unwrap_or(Err(WriteError::Stopped))
     }
 
     /// Lets the procedure of a call fill a transaction. Returns its answer.

@@ -17,6 +17,7 @@ pub(crate) mod memory;
 mod names;
 mod node_lock;
 mod notice;
+pub(crate) mod presence;
 mod procedures;
 mod reader;
 mod refusals;
@@ -75,6 +76,10 @@ type Receive = dyn Fn(&Link, &[u8]) -> bool + Send + Sync;
 pub(crate) struct Engine {
     pub(crate) local: Local,
     pub(crate) me: NodeId,
+    /// Start of this node, by the steady clock.
+    pub(crate) started: Millis,
+    /// The process of this name whose snapshots this one has loaded.
+    pub(crate) predecessor: Option<NodeId>,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) memory: Arc<Memory>,
     caches: Arc<Caches>,
@@ -140,6 +145,7 @@ pub(crate) struct Engine {
 
 /// Parts of an engine that its caller creates.
 pub(crate) struct Parts {
+    pub(crate) predecessor: Option<NodeId>,
     pub(crate) local: Local,
     pub(crate) common: Common,
     pub(crate) registry: Arc<Registry>,
@@ -176,6 +182,8 @@ impl Engine {
         let topics = Topics::new(id.incarnation().0, &parts.common.mesh, &parts.common.memory);
         let engine = Engine {
             me: parts.local.id.clone(),
+            started: steady(),
+            predecessor: parts.predecessor,
             local: parts.local,
             topics: Arc::new(topics),
             mesh: parts.common.mesh,

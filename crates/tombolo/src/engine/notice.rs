@@ -1,7 +1,6 @@
 //! Notices of the node machine, as log lines and events for the program. Also the resolution of
 //! siblings (rule 8).
 
-use crate::callback::departure::Departure;
 use crate::callback::events::NodeEvent;
 use crate::callback::policy::{Verdict, common_expiry};
 use crate::clock::{now, steady_moment};
@@ -115,22 +114,10 @@ impl Engine {
     fn node_down(&self, machine: &Node<Host>, node: NodeId, cause: DownCause) {
         let reason = self.down_history.down(&node.name, cause);
         tracing::info!(node = node.name, %reason, "the node is down");
-        self.events.tell_departure(|| self.departure(machine, &node));
+        self.events.tell_departure(|| self.guard(machine, &node));
         self.discovery.recheck();
         let left = cause == DownCause::Left;
         self.events.tell(NodeEvent::NodeDown { node: node.name, left });
-    }
-
-    fn departure(&self, machine: &Node<Host>, node: &NodeId) -> Departure {
-        let members = machine.members();
-        let ids = members.others().map(|known| &known.member.id).chain([&self.me]);
-        let tables = self.registry.all();
-        Departure {
-            node: node.clone(),
-            successor: members.successor(node).map(|id| id.incarnation()),
-            others: ids.filter(|id| id.name != node.name).map(NodeId::incarnation).collect(),
-            seen: tables.iter().map(|table| (table.id, table.peek(|it| it.seen()))).collect(),
-        }
     }
 
     fn lost(&self, table: TableId) {

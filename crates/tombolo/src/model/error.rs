@@ -79,6 +79,10 @@ pub enum WriteError {
     /// [`RawTable::resolve`](crate::raw::RawTable::resolve).
     #[error("{}", TransactionError::Undecided)]
     Undecided,
+    /// The write is [guarded](crate::Departure::guarded), and would have changed the value or the
+    /// expiry of a record that the node may have written after its return.
+    #[error("{}", TransactionError::Spared)]
+    Spared,
     /// The operation does not fit what the key holds, or the table.
     #[error(transparent)]
     Invalid(TransactionError),
@@ -159,6 +163,7 @@ impl From<TransactionError> for WriteError {
             TransactionError::TooLarge { size, limit } => WriteError::TooLarge { size, limit },
             TransactionError::MemoryFull => WriteError::MemoryFull,
             TransactionError::Undecided => WriteError::Undecided,
+            TransactionError::Spared => WriteError::Spared,
             other => WriteError::Invalid(other),
         }
     }

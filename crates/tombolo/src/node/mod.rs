@@ -1,6 +1,7 @@
 //! The handle of a node.
 
 pub(crate) mod admin;
+pub(crate) mod departure;
 pub(crate) mod health;
 mod leaving;
 mod majority;

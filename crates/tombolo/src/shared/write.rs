@@ -4,8 +4,8 @@ use super::fragment::Fragments;
 use super::oversight::overseen;
 use super::queue::Job;
 use super::{Machine, SharedTable};
-use crate::callback::departure::Departure;
-use crate::clock::{now, now_and_nanos};
+use crate::callback::guard::Guard;
+use crate::clock::{moment, now, now_and_nanos};
 use crate::mesh::link::Link;
 use crate::mesh::send_ops;
 use crate::model::error::WriteError;
@@ -137,11 +137,12 @@ impl SharedTable {
     #[inline]
     pub(crate) fn put<'c>(
         &self,
+        guard: Option<&Arc<Guard>>,
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
         expires: Option<Millis>,
     ) -> Result<Option<u64>, WriteError> {
-        if strings.clone().all(|(_, value)| value.is_none()) && Departure::current().is_some() {
-            return self.clean_up(strings.map(|(key, _)| key));
+        if guard.is_some() {
+            return self.put_guarded(guard, strings, expires);
         }
         self.write(|writer| {
             if writer.keyspace.rules().is_ordered {
@@ -151,29 +152,35 @@ impl SharedTable {
         })
     }
 
-    /// Deletes keys as [`SharedTable::put`] does, but in a transaction, which can spare records.
+    /// Does the same as [`SharedTable::put`] in a transaction, which can spare records.
     #[cold]
-    fn clean_up<'c>(
+    fn put_guarded<'c>(
         &self,
-        keys: impl Iterator<Item = &'c [u8]> + Clone,
+        guard: Option<&Arc<Guard>>,
+        strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
+        expires: Option<Millis>,
     ) -> Result<Option<u64>, WriteError> {
         if self.rules().is_ordered {
             return Err(WriteError::Ordered);
         }
-        let delete = |at: &mut Transaction<'_>| {
-            keys.clone().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
+        let write = |at: &mut Transaction<'_>| {
+            let done = strings.clone().try_for_each(|(key, value)| match value {
+                Some(value) => at.put(key, value, expires.map(moment)),
+                None => at.delete(key).map(drop),
+            });
+            done.map_err(WriteError::from)
         };
-        Ok(self.transact(Order::Table, delete)?.0)
+        Ok(self.transact(guard, Order::Table, write)?.0)
     }
 
-    /// Makes a transaction spare the new records of a member, if this thread cleans up after one.
+    /// Makes a transaction spare the new records of a member, if it cleans up after one.
     #[inline]
-    fn spare(&self, transaction: &mut Transaction<'_>) {
-        let Some(departure) = Departure::current() else { return };
+    fn spare(&self, guard: Option<&Arc<Guard>>, transaction: &mut Transaction<'_>) {
+        let Some(guard) = guard.cloned() else { return };
         let records = self.records.clone();
         let table = self.id;
         transaction.spare(move |key| {
-            records.siblings(key, now()).iter().any(|kept| departure.spares(table, &kept.entry()))
+            records.siblings(key, now()).iter().any(|kept| guard.spares(table, &kept.entry()))
         });
     }
 
@@ -182,11 +189,12 @@ impl SharedTable {
     #[inline]
     pub(crate) fn transact<R, E: From<WriteError>>(
         &self,
+        guard: Option<&Arc<Guard>>,
         order: Order,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<u64>, R), E> {
         let run = |transaction: &mut Transaction<'_>| {
-            self.spare(transaction);
+            self.spare(guard, transaction);
             run(transaction)
         };
         let rules = self.rules();
@@ -259,12 +267,13 @@ impl SharedTable {
     /// Runs a transaction whose writes the leader is to make.
     pub(crate) fn propose<R, E>(
         &self,
+        guard: Option<&Arc<Guard>>,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Draft, Result<R, E>), WriteError> {
         let part = Fragments::one(&self.records, self.fragment, self.spread_over);
         let start = self.write(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(part.records(), start);
-        self.spare(&mut transaction);
+        self.spare(guard, &mut transaction);
         // A run that failed keeps no writes, so the leader only validates its reads.
         let result = transaction.attempt(run);
         check_fit(&part, &mut transaction)?;

@@ -7,7 +7,7 @@ use crate::shared::acknowledged::acknowledged;
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Done, Reply};
+use tombolo_core::{Done, Refused, Reply};
 use tombolo_data::Call;
 
 impl RawTable {
@@ -58,6 +58,10 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<(Result<Acked, AckTimeout>, Arc<[u8]>), WriteError> {
         self.check(0)?;
+        // Only this node knows the records to spare, so it has to run the call and propose that.
+        if self.guard().is_some() && !call.is_proposal() {
+            return Err(Refused::NoProcedure.into());
+        }
         if call.argument.len() > part.memory.room() {
             return Err(WriteError::MemoryFull);
         }

@@ -66,7 +66,11 @@ impl RawTable {
         let Some(part) = composites.first().map(|composite| self.part(composite)) else {
             return Ok(None);
         };
-        let seq = part.put(composites.iter().map(|composite| (&composite[..], None)), None)?;
+        let seq = part.put(
+            self.guard(),
+            composites.iter().map(|composite| (&composite[..], None)),
+            None,
+        )?;
         Ok(seq.map(|seq| part.receipt(seq)))
     }
 

@@ -12,11 +12,13 @@ pub(crate) mod info;
 pub(crate) mod key_watch;
 mod merged;
 pub(crate) mod ordered;
+pub(crate) mod orphans;
 pub(crate) mod pause;
 pub(crate) mod taking;
 mod text;
 pub(crate) mod transact;
 
+use crate::callback::guard::Guard;
 use crate::clock::{millis_at, moment};
 use crate::codec::Codec;
 use crate::engine::Engine;
@@ -128,6 +130,17 @@ debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.le
 impl RawTable {
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.handle.engine
+    }
+
+    /// The guard of this handle's writes, if it cleans up after a node.
+    #[inline]
+    pub(crate) fn guard(&self) -> Option<&Arc<Guard>> {
+        self.handle.guard.as_ref()
+    }
+
+    /// Returns the same table without a guard, in a handle that does not keep the node running.
+    pub(crate) fn lend(&self) -> RawTable {
+        RawTable { handle: self.handle.lend(None), ..self.clone() }
     }
 
     /// The encoding of typed keys and values in this table.
@@ -326,7 +339,7 @@ impl RawTable {
     ) -> Result<Receipt, WriteError> {
         self.check(key.len() + value.len())?;
         let part = self.part(key);
-        let seq = part.put(once((key, Some(value))), expires.map(millis_at))?;
+        let seq = part.put(self.guard(), once((key, Some(value))), expires.map(millis_at))?;
         Ok(part.receipt(seq.expect("only a delete may find nothing to write")))
     }
 
@@ -369,7 +382,9 @@ impl RawTable {
                 }
                 record
             });
-            part.put(prefetched, expires)?.into_iter().for_each(|seq| last.note(part.receipt(seq)));
+            part.put(self.guard(), prefetched, expires)?
+                .into_iter()
+                .for_each(|seq| last.note(part.receipt(seq)));
         }
         Ok(last)
     }
@@ -382,7 +397,7 @@ impl RawTable {
             return self.remove_objects(key);
         }
         let part = self.part(key);
-        Ok(part.put(once((key, None)), None)?.map(|seq| part.receipt(seq)))
+        Ok(part.put(self.guard(), once((key, None)), None)?.map(|seq| part.receipt(seq)))
     }
 
     /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node

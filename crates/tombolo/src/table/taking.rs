@@ -47,7 +47,8 @@ impl Drop for UnderWay<'_> {
             }
             drop(result);
             if is_undoable(&stray.op) {
-                table.put_back(&stray).await;
+                // No guard may keep a value from going back.
+                table.lend().put_back(&stray).await;
             } else {
                 // The table would keep the node running.
                 drop(table);
@@ -71,6 +72,10 @@ pub(crate) fn is_putting_back(strays: &Strays) -> bool {
 impl RawTable {
     /// Returns what this operation has taken for a future that was dropped, if that is not back.
     pub(crate) async fn inherit(&self, op: &AtomicOp) -> Option<Box<[u8]>> {
+        // The stray may be a record that a clean-up must spare.
+        if self.guard().is_some() && is_undoable(op) {
+            return None;
+        }
         Some(self.handle.strays.inherit(self.shared.id, op).await?.bytes)
     }
 

@@ -1,7 +1,6 @@
 //! Transactions on a table: those that read, those that write here, and those that the leader
 //! orders (rule 12).
 
-use crate::callback::departure::Departure;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
 use crate::shared::SharedTable;
@@ -108,7 +107,7 @@ impl RawTable {
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
         self.check(0)?;
-        let (seq, result) = part.transact(order, run)?;
+        let (seq, result) = part.transact(self.guard(), order, run)?;
         Ok((seq.map(|seq| part.receipt(seq)), result))
     }
 
@@ -120,7 +119,7 @@ impl RawTable {
     /// island a call is executed at most once, as [`RawTable::write_atomic`] explains. If the
     /// leader lacks the procedure and this node has it, it runs on a thread of this node, under the
     /// rules of [`RawTable::transaction`]. So it does in a
-    /// [hook](crate::NodeBuilder::on_node_down), which can call only the procedures of its node.
+    /// [guarded](crate::Departure::guarded) table, which can call only the procedures of its node.
     ///
     /// # Errors
     ///
@@ -159,11 +158,7 @@ impl RawTable {
             }
         }
         let call = data::Call { condition: condition()?, ..plain.clone() };
-        let answered = match Departure::current() {
-            // Only this node knows which records its clean-up must spare.
-            Some(_) => Err(Refused::NoProcedure.into()),
-            None => self.ask_leader(part, call, ack, timeout).await,
-        };
+        let answered = self.ask_leader(part, call, ack, timeout).await;
         if !is_known || !matches!(answered, Err(WriteError::Refused(Refused::NoProcedure))) {
             return answered;
         }
@@ -172,7 +167,7 @@ impl RawTable {
         loop {
             self.barrier(timeout).await?;
             let call = data::Call { condition: condition()?, ..plain.clone() }.encode();
-            let proposed = self.engine().propose(part, call).await?;
+            let proposed = self.engine().propose(part, self.guard().cloned(), call).await?;
             if let Some((acked, answer)) = self.submit(part, proposed, ack, timeout, begun).await? {
                 return Ok((acked, answer.into()));
             }
@@ -224,8 +219,9 @@ impl RawTable {
         loop {
             // A run on a strict table needs the leader's time.
             self.barrier(timeout).await?;
-            if let Some(done) =
-                self.submit(part, part.propose(&mut run)?, ack, timeout, begun).await?
+            if let Some(done) = self
+                .submit(part, part.propose(self.guard(), &mut run)?, ack, timeout, begun)
+                .await?
             {
                 return Ok(done);
             }
@@ -363,10 +359,14 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(data::saved::restore(at, pieces)?);
-        if self.try_here(part, Order::Table, ack, timeout, run).await?.is_none() {
-            let (_, answer) =
-                self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await?;
-            data::Call::results(&answer).ok_or(WriteError::Lost)??;
+        if self.try_here(part, Order::Table, ack, timeout, run).await?.is_some() {
+            return Ok(());
+        }
+        match self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await {
+            Err(WriteError::Refused(Refused::NoProcedure)) => {
+                self.propose(part, ack, timeout, run).await?;
+            }
+            answered => drop(data::Call::results(&answered?.1).ok_or(WriteError::Lost)??),
         }
         Ok(())
     }
@@ -400,10 +400,6 @@ impl RawTable {
         };
         if let Some((acked, ())) = self.try_here(part, order, ack, timeout, &mut run).await? {
             return Ok(acked);
-        }
-        // Only this node knows which records its clean-up must spare.
-        if Departure::current().is_some() {
-            return Ok(Box::pin(self.propose(part, ack, timeout, run)).await?.0);
         }
         let mut argument = Vec::new();
         let call = data::Call::of_operations(ops, &mut argument);

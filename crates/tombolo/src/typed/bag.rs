@@ -49,7 +49,7 @@ use std::time::Duration;
 /// # }
 /// ```
 pub struct Bag<K, V> {
-    table: Table<K, V>,
+    pub(super) table: Table<K, V>,
 }
 
 debug_as!(Bag<K, V>, bag, name: bag.raw().name(), len: bag.raw().len());

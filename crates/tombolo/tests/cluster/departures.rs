@@ -1,9 +1,14 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
 use crate::common::{PATIENCE, builder, cut_apart, heal_all, start, until, whole};
-use std::sync::{Arc, OnceLock, mpsc};
-use tombolo::raw::{Call, RawTable};
-use tombolo::{Ack, Consistency, Declaration, Kind, Node, OwnerDown, Policy, Table};
+use std::sync::mpsc;
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tombolo::raw::Call;
+use tombolo::{
+    Ack, Consistency, Database, Declaration, Departure, Kind, Node, NodeBuilder, OwnerDown, Policy,
+    Table, WriteError,
+};
 
 type Sessions = Table<String, u32>;
 
@@ -48,21 +53,22 @@ struct Hooked {
 
 async fn hooked(consistency: Consistency) -> Hooked {
     let (gate, opened) = mpsc::channel::<()>();
-    let late = Arc::new(OnceLock::<Sessions>::new());
-    let sessions = Arc::clone(&late);
+    let declaration = move || Declaration { consistency, ..Declaration::default() };
     let first = start("n1", &[]).await;
     let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
         let _ = opened.recv();
-        let sessions = sessions.get().unwrap();
-        let theirs = keys(sessions).into_iter().filter(|key| key.starts_with(down));
+        if down.name() != "n3" {
+            return;
+        }
+        let sessions = down.guarded().table_with("sessions", declaration()).await.unwrap();
+        let theirs = keys(&sessions).into_iter().filter(|key| key.starts_with(down.name()));
         sessions.take("n3/again").await.unwrap();
         sessions.remove_many(theirs).await.unwrap();
     });
     let third = start("n3", &[&first]).await;
     let nodes = vec![first, second.start().await.unwrap(), third];
     whole(&nodes).await;
-    let tables = open(&nodes, &Declaration { consistency, ..Declaration::default() }).await;
-    late.set(tables[1].clone()).unwrap();
+    let tables = open(&nodes, &declaration()).await;
     tables[2].insert("n3/old", &1).await.unwrap();
     tables[2].insert("n3/again", &1).await.unwrap();
     tables[0].insert("n3/of n1", &1).await.unwrap();
@@ -185,16 +191,17 @@ async fn of_two_equal_sides_only_one_removes() {
     cut_apart(&nodes[..1], &nodes[1..]);
     all_have(&tables[1..], &["n1"]).await;
     // The other side decides at about the same time.
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
     heal_all(&nodes);
     all_have(&tables, &["n1"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
-    let (gate, opened) = mpsc::channel::<tombolo::Database>();
-    let first = builder("n1").on_node_down(async move |_| {
-        let Ok(jobs) = opened.recv() else { return };
+    let (gate, opened) = mpsc::channel();
+    let first = builder("n1").on_node_down(async move |down| {
+        let Ok(()) = opened.recv() else { return };
+        let jobs = down.guarded().database("jobs").await.unwrap();
         let [taken, queue] = ["taken", "queue"].map(|key| jobs.list::<String>(key));
         while taken.move_front_to(&queue).await.unwrap().is_some() {}
         queue.push_back("end").await.unwrap();
@@ -216,7 +223,7 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
     work("old").await.leave().await;
     until("n2 is down", || counts_as_down(&first, "n2")).await;
     let _second = work("new").await;
-    gate.send(jobs.clone()).unwrap();
+    gate.send(()).unwrap();
     drop(gate);
     let all = |key| jobs.list::<String>(key).range(..).unwrap();
     until("the hook has ended", || all("queue") == ["old", "end"]).await;
@@ -227,9 +234,10 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_return() {
     for (hooked, other, long) in [("n1", "n2", true), ("n2", "n1", false)] {
-        let (gate, opened) = mpsc::channel::<RawTable>();
-        let first = builder(hooked).on_node_down(async move |_| {
-            let Ok(table) = opened.recv() else { return };
+        let (gate, opened) = mpsc::channel();
+        let first = builder(hooked).on_node_down(async move |down| {
+            let Ok(()) = opened.recv() else { return };
+            let table = down.guarded().raw_table("homes").unwrap();
             let call = Call { procedure: "clear", long, ..Call::default() };
             table.call(call, Ack::All, PATIENCE).await.unwrap();
         });
@@ -251,9 +259,144 @@ async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_retu
         visit(b"old").await.leave().await;
         until("n3 is down", || counts_as_down(&nodes[1], "n3")).await;
         let _third = visit(b"new").await;
-        gate.send(table.clone()).unwrap();
+        gate.send(()).unwrap();
         drop(gate);
         until("the hook has removed the old record", || table.get(b"old").is_none()).await;
         assert!(table.get(b"new").is_some());
     }
+}
+
+/// Tries every kind of write on the key `k`, and on the collections that the tests fill.
+async fn attack(table: Sessions, db: Database) {
+    let soon = Duration::from_secs(60);
+    let map = db.map::<u8, u8>("map");
+    let refused = [
+        table.insert("k", &0).await.err(),
+        table.insert_many([("k".to_owned(), 0)]).await.err(),
+        table.replace("k", &0).await.err(),
+        table.update("k", |_| Some(0)).await.err(),
+        table.compare_and_set("k", Some(&2), Some(&0)).await.err(),
+        table.touch("k", soon).await.err(),
+        table.batch().insert("k", &0).unwrap().write().await.err(),
+        table.transaction(|t| t.insert("k", &0)).await.err(),
+        map.insert(&2, &0).await.err(),
+        map.touch(soon).await.err(),
+        db.value::<u8>("map").insert(&0).await.err(),
+    ];
+    assert_eq!(refused, [const { Some(WriteError::Spared) }; 11]);
+    assert_eq!(table.take("k").await, Ok(None));
+    table.remove("k").await.unwrap();
+    table.batch().remove("k").unwrap().write().await.unwrap();
+    table.transaction(|t| t.remove("k")).await.unwrap();
+    map.clear().await.unwrap();
+    db.counter("counter").clear().await.unwrap();
+}
+
+/// Starts a node whose hook passes its values on.
+async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<Departure>) {
+    let (tell, told) = unbounded_channel();
+    (node.on_node_down(async move |down| drop(tell.send(down))).start().await.unwrap(), told)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
+    for (name, consistency) in
+        [("n1", Consistency::Eventual), ("n1", Consistency::Ordered), ("n3", Consistency::Ordered)]
+    {
+        let (hooked, mut told) = passing_on(builder(name)).await;
+        let open = async |node: &Node| {
+            let declaration = Declaration { consistency, ..Declaration::default() };
+            let table: Sessions = node.table_with("sessions", declaration).await.unwrap();
+            (table, node.database_with("db", consistency).await.unwrap())
+        };
+        let (table, db) = open(&hooked).await;
+        let visit = async |number: u8| {
+            let node = start("n2", &[&hooked]).await;
+            let (table, db) = open(&node).await;
+            whole(&[hooked.clone(), node.clone()]).await;
+            table.insert("k", &u32::from(number)).await.unwrap();
+            db.map::<u8, u8>("map").insert(&number, &number).await.unwrap();
+            db.counter("counter").add(number.into()).await.unwrap();
+            node
+        };
+        visit(1).await.leave().await;
+        let (guarded, guarded_db) = open(told.recv().await.unwrap().guarded()).await;
+        let _returned = visit(2).await;
+        tokio::spawn(attack(guarded, guarded_db)).await.unwrap();
+        assert_eq!((table.get("k"), table.remaining("k")), (Ok(Some(2)), None));
+        assert_eq!([1, 2].map(|it| db.map::<u8, u8>("map").get(&it).unwrap()), [None, Some(2)]);
+        assert!(db.counter("counter").get().unwrap() >= 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet() {
+    let (first, mut told) = passing_on(builder("n1")).await;
+    let nodes = [start("n2", &[&first]).await, first];
+    whole(&nodes).await;
+    let tables = open(&nodes, &Declaration::default()).await;
+    let both = |value| ["again", "old"].map(|key| (key.to_owned(), value));
+    tables[0].insert_many(both(1)).await.unwrap();
+    cut_apart(&nodes[..1], &nodes[1..]);
+    tables[0].insert("again", &2).await.unwrap();
+    let guarded: Sessions = told.recv().await.unwrap().guarded().table("sessions").await.unwrap();
+    guarded.insert_many(both(0)).await.unwrap();
+    heal_all(&nodes);
+    let read = |table: &Sessions| ["again", "old"].map(|key| table.get(key).unwrap());
+    until("both agree", || tables.iter().all(|it| read(it) == [Some(2), Some(0)])).await;
+}
+
+/// All three nodes end at once, and two start again from their snapshots.
+async fn power_cut(declaration: Declaration, by_hook: bool) {
+    let dir = tempfile::tempdir().unwrap();
+    for (age, names) in [("old", &["n1", "n2", "n3"][..]), ("new", &["n1", "n2"])] {
+        let mut nodes: Vec<Node> = Vec::new();
+        for name in names {
+            let mut node = builder(name).join(nodes.first().map(|first| first.status().address));
+            if by_hook && age == "new" && *name == "n1" {
+                node = node.on_node_down(async |down| {
+                    let table = down.guarded().table("sessions").await.unwrap();
+                    let theirs = keys(&table).into_iter().filter(|it| it.starts_with(down.name()));
+                    table.remove_many(theirs).await.unwrap();
+                });
+            }
+            // Another test may take the port of an ended node.
+            let apart = node.cluster_name(dir.path().file_name().unwrap().to_str().unwrap());
+            nodes.push(apart.data_dir(dir.path().join(name)).begin().start().await.unwrap());
+        }
+        until("all are linked", || {
+            nodes.iter().all(|it| it.other_nodes().len() + 1 == names.len())
+        })
+        .await;
+        let tables = open(&nodes, &declaration).await;
+        for (name, table) in names.iter().zip(&tables) {
+            table.insert(&format!("{name}/{age}"), &1).await.unwrap();
+        }
+        if age == "new" {
+            for table in tables.iter().filter(|_| !by_hook) {
+                table.remove_when_down(|node, key, _| key.starts_with(node));
+            }
+            return all_have(&tables, &["n1/new", "n2/new"]).await;
+        }
+        tables[1]
+            .insert_many((0..3_000).map(|it| (format!("n{}/{it}", 1 + it % 3), 1)))
+            .await
+            .unwrap();
+        until("all have all", || tables.iter().all(|it| it.len() == 3_003)).await;
+        for node in &nodes {
+            node.admin().save("sessions").await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_of_ended_processes_do_not_return_from_snapshots() {
+    tokio::join!(
+        power_cut(Declaration::default(), true),
+        power_cut(Declaration { fragments: 2, ..Declaration::default() }, false),
+        power_cut(
+            Declaration { consistency: Consistency::Ordered, ..Declaration::default() },
+            false
+        ),
+    );
 }

@@ -231,7 +231,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let downs = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&downs);
     let third = builder("n3").join([nodes[0].status().address]).on_node_down(async move |node| {
-        assert!(node.starts_with('n'));
+        assert!(node.name().starts_with('n'));
         counted.fetch_add(1, SeqCst);
         panic!("a hook that breaks");
     });

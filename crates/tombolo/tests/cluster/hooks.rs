@@ -75,7 +75,7 @@ async fn a_hook_that_panics_is_told_once_and_called_again() {
     let one = builder("n1")
         .on_node_down(async move |node| {
             count.fetch_add(1, SeqCst);
-            panic!("cannot bear that {node} is down");
+            panic!("cannot bear that {} is down", node.name());
         })
         .start()
         .await

@@ -257,7 +257,7 @@ fn watching(name: &str, seen: &Seen, late: &Arc<OnceLock<Node>>) -> NodeBuilder 
     let late = Arc::clone(late);
     builder(name).on_node_down(async move |down| {
         let leader = late.get().map(Node::leader).unwrap_or_default();
-        seen.lock().unwrap().push((down.to_owned(), leader));
+        seen.lock().unwrap().push((down.name().to_owned(), leader));
     })
 }
 

@@ -24,7 +24,7 @@ fn survivor(name: &str, seen: &Seen, table: &Late) -> NodeBuilder {
     let table = Arc::clone(table);
     builder(name).on_node_down(async move |node| {
         let read = table.get().is_some_and(|table| text(table, "stays").is_some());
-        seen.lock().unwrap().push((node.to_owned(), read));
+        seen.lock().unwrap().push((node.name().to_owned(), read));
         assert!(read, "a hook that panics; the others are called all the same");
     })
 }
@@ -102,10 +102,10 @@ async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once()
 
 /// Returns the settings of a node with a hook. The hook deletes the records whose keys begin with
 /// the name of the node that went down, and waits until all peers have the deletes.
-fn cleaning(name: &str, table: &Late) -> NodeBuilder {
-    let table = Arc::clone(table);
-    builder(name).on_node_down(async move |node| {
-        let Some(table) = table.get() else { return };
+fn cleaning(name: &str) -> NodeBuilder {
+    builder(name).on_node_down(async |down| {
+        let node = down.name();
+        let Some(table) = down.guarded().raw_table("sessions") else { return };
         let mut owned = Vec::new();
         table.for_each(|key, _| {
             if key.starts_with(format!("{node}/").as_bytes()) {
@@ -124,16 +124,12 @@ fn cleaning(name: &str, table: &Late) -> NodeBuilder {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hook_that_deletes_what_the_dead_node_left_loses_nothing_it_writes_afterwards() {
-    let late = [Late::default(), Late::default()];
-    let n1 = cleaning("n1", &late[0]).start().await.unwrap();
-    let n2 = cleaning("n2", &late[1]).join([n1.status().address]).start().await.unwrap();
+    let n1 = cleaning("n1").start().await.unwrap();
+    let n2 = cleaning("n2").join([n1.status().address]).start().await.unwrap();
     let n3 = start("n3", &[&n1]).await;
     let nodes = [n1, n2, n3];
     whole(&nodes).await;
     let tables = declare(&nodes, "sessions", &declared("newest")).await;
-    for (late, table) in late.iter().zip(&tables) {
-        late.set(table.clone()).expect("it is set once");
-    }
     for key in ["n3/one", "n3/two", "n3/busy"] {
         write(&tables[2], key, "v").await;
     }

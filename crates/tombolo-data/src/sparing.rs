@@ -1,0 +1,76 @@
+//! Transactions that clean up after a node, and must not harm what it wrote after its return.
+
+use crate::encoding::{CollectionType, PartKey};
+use crate::error::TransactionError;
+use crate::subject::{Aspect, Subject};
+use crate::transaction::Transaction;
+use crate::writes::Kind;
+
+impl Transaction<'_> {
+    /// Protects the records for whose keys `is_spared` returns true. Deletes leave them in place.
+    /// A write of another value or expiry fails with [`TransactionError::Spared`].
+    ///
+    /// The other deletes and strings rank below every concurrent write that replaced the value.
+    pub fn spare(&mut self, is_spared: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
+        // A clear marker would delete all members of a collection.
+        self.start.few = usize::MAX;
+        if let Some(writes) = &mut self.writes {
+            writes.is_spared = Some(Box::new(is_spared));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_sparing(&self) -> bool {
+        self.writes.as_ref().is_some_and(|writes| writes.is_spared.is_some())
+    }
+
+    fn spares(&self, record: &[u8]) -> bool {
+        self.writes.iter().flat_map(|writes| &writes.is_spared).any(|is_spared| is_spared(record))
+    }
+
+    /// Checks a write. Returns false for a removal that must be left out.
+    #[cold]
+    pub(crate) fn may_write(
+        &mut self,
+        record: &[u8],
+        kind: Kind,
+        value: &[u8],
+    ) -> Result<bool, TransactionError> {
+        let part = PartKey::parse(record).filter(|_| self.takes_collections());
+        if part.is_none() {
+            // The commit must notice a record that the node writes meanwhile.
+            self.read_to_replace(record);
+        }
+        if !self.spares(record) {
+            return Ok(true);
+        }
+        if kind == Kind::Delete || part.is_some_and(|part| part.is_reset(value)) {
+            self.writes.iter_mut().for_each(|writes| writes.spared += 1);
+            return Ok(false);
+        }
+        // All writers extend these records, which takes nothing away from the last one.
+        let is_shared = matches!(
+            Subject::of(record).aspect,
+            Aspect::Lifetime | Aspect::Increments(..) | Aspect::Member(CollectionType::Stream, _)
+        );
+        let extends = part.is_some() && is_shared && matches!(kind, Kind::Put(_));
+        if extends { Ok(true) } else { Err(TransactionError::Spared) }
+    }
+
+    /// Checks a write that concerns all members under `key`: an expiry, or a string in their place.
+    #[inline]
+    pub(crate) fn check_members(&mut self, key: &[u8]) -> Result<(), TransactionError> {
+        if !self.is_sparing() {
+            return Ok(());
+        }
+        let Some(found) = self.collection(key).filter(|it| it.of().is_some()) else {
+            return Ok(());
+        };
+        let mut parts = found.entries().map(|(part, _)| part).chain([PartKey::lifetime(key)]);
+        if parts.any(|part| self.spares(&part.to_bytes())) {
+            Err(TransactionError::Spared)
+        } else {
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The hooks for nodes that are down, and the value that they get.
+
+use super::Node;
+use crate::callback::events::Hook;
+use crate::callback::guard::Guard;
+use crate::engine::Engine;
+use crate::engine::presence::{LOOK, Presence};
+use crate::timer::sleep;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tombolo_core::NodeId;
+
+/// Number of looks for which a process that was never up here may still turn out to be.
+const GRACE: usize = 3;
+
+/// Number of looks after which a hook no longer waits for tables that are being filled.
+const PATIENCE: usize = 60;
+
+/// A node that is down, for the hook of [`on_node_down`](crate::NodeBuilder::on_node_down). Tasks
+/// of the hook may take it along, and keep it for any time.
+#[derive(Clone, Debug)]
+pub struct Departure {
+    name: String,
+    guarded: Node,
+}
+
+impl Departure {
+    /// Returns the name of the node that is down.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns this program's own node, to open the tables and databases of the clean-up. Their
+    /// writes never harm a record that the other node wrote after it went down:
+    ///
+    /// - A removal leaves such a record in place, and removes the others.
+    /// - A write of another value or expiry fails with
+    ///   [`WriteError::Spared`](crate::WriteError::Spared).
+    ///
+    /// Records that may be the other node's are spared too: the new ones of a strict table, those
+    /// of nodes that joined later, and all of this process if it has that node's name.
+    ///
+    /// These handles do not keep the node running. Handles that were opened in another way have no
+    /// guard, also inside the hook.
+    pub fn guarded(&self) -> &Node {
+        &self.guarded
+    }
+}
+
+impl Node {
+    /// Starts the calls of a hook. Call it before the first link, while the members are those of
+    /// the snapshots.
+    pub(crate) fn call_when_down(&self, mut hook: Hook<Departure>) {
+        let engine = Arc::clone(self.engine());
+        let node = Node { handle: self.handle.lend(None), ..self.clone() };
+        let mut witnessed = engine.events.departures(engine.running.clone());
+        let mut missed = Missed::new(&engine);
+        self.engine().spawn(async move {
+            loop {
+                let guards = tokio::select! {
+                    biased;
+                    Some(guard) = witnessed.next() => vec![guard],
+                    () = sleep(LOOK) => missed.look(&engine),
+                };
+                for guard in guards {
+                    missed.note_told(&guard.node);
+                    let name = guard.node.name.clone();
+                    let guarded = Node { handle: node.handle.lend(Some(guard)), ..node.clone() };
+                    let called = hook.run(Departure { name, guarded }, &engine.tasks).await;
+                    let Some(called) = called else { return };
+                    hook = called;
+                }
+            }
+        });
+    }
+}
+
+/// The processes that are down, although this one has not seen them go.
+struct Missed {
+    /// For each of them, the number of looks that have found it so.
+    waiting: BTreeMap<NodeId, usize>,
+    /// The processes for which the hook was called.
+    told: BTreeSet<NodeId>,
+}
+
+impl Missed {
+    fn new(engine: &Engine) -> Missed {
+        let saved = engine.presence(&engine.node.lock()).into_keys();
+        let waiting = saved.chain(engine.predecessor.clone()).map(|id| (id, 0)).collect();
+        Missed { waiting, told: BTreeSet::new() }
+    }
+
+    fn note_told(&mut self, id: &NodeId) {
+        self.waiting.remove(id);
+        self.told.insert(id.clone());
+    }
+
+    /// Returns a guard for each process that is due.
+    fn look(&mut self, engine: &Engine) -> Vec<Arc<Guard>> {
+        let machine = engine.node.lock();
+        let presence = engine.presence(&machine);
+        self.told.retain(|id| presence.contains_key(id));
+        for id in presence.keys().filter(|id| !self.told.contains(id)) {
+            self.waiting.entry(id.clone()).or_default();
+        }
+        self.waiting.retain(|id, _| presence.get(id) != Some(&Presence::Up));
+        self.waiting.values_mut().for_each(|looks| *looks += 1);
+        // A guard spares the records that arrive after it was made.
+        let is_filled = || engine.registry.all().iter().all(|table| table.is_writable());
+        let is_due = |looks: usize| looks >= PATIENCE || looks >= GRACE && is_filled();
+        let due = self.waiting.iter().filter(|(_, looks)| is_due(**looks));
+        due.map(|(id, _)| Arc::new(engine.guard(&machine, id))).collect()
+    }
+}

@@ -1,0 +1,258 @@
+//! Removing orphans: the records that belong to a process which is down or has ended.
+//!
+//! A record names only a node. It is an orphan if this node had it while no process of that name
+//! was up. A running process knows best when it began, so it removes the orphans of its own name.
+
+use crate::clock::{now, steady};
+use crate::engine::Engine;
+use crate::engine::presence::{LOOK, Presence};
+use crate::model::error::WriteError;
+use crate::model::receipt::Ack;
+use crate::model::record::record;
+use crate::shared::SharedTable;
+use crate::table::RawTable;
+use crate::timer::sleep;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, VersionVector};
+use tombolo_data::{Records, Transaction};
+use tombolo_store::Kept;
+
+/// Number of records of one step of a search.
+const PAGE: usize = 1_024;
+
+/// Factor by which the rest after a search is longer than the search, if only running nodes write.
+const REST: u32 = 100;
+
+/// Returns true if a key and its value belong to one of the named nodes.
+type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
+
+/// Keys of records, each with the writes that it held.
+type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
+
+/// Removes the orphans of a table until it is dropped, or the node ends.
+pub(crate) fn remove(
+    raw: &RawTable,
+    belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
+) {
+    let belongs: Arc<Belongs> = Arc::new(belongs);
+    for part in raw.parts() {
+        let cleaner =
+            Cleaner { raw: raw.lend(), part: Arc::clone(part), belongs: Arc::clone(&belongs) };
+        raw.engine().runtime.spawn(part.running.clone().run_until_cancelled_owned(cleaner.run()));
+    }
+}
+
+/// The writes of a fragment, and the state of the processes just afterwards.
+#[derive(Default)]
+struct Look {
+    seen: Arc<VersionVector>,
+    presence: BTreeMap<NodeId, Presence>,
+}
+
+/// The writes that cannot be meant for a running process of one name.
+enum Old {
+    /// The writes that this node had while the process was not up.
+    Seen(Arc<VersionVector>),
+    /// The writes that this node had before it knew a successor, and all of the ended process.
+    Replaced { seen: Arc<VersionVector>, ended: Incarnation, by: Incarnation },
+    /// The writes before this time, at which this process began.
+    Before(Millis),
+}
+
+impl Old {
+    fn has(&self, engine: &Engine, entry: &EntryRef<'_>) -> bool {
+        let is_by = |process| entry.owner() == process || entry.dot.origin == process;
+        // A renewal keeps the owner of its value, whoever has asked for it.
+        let is_value_of = |process| entry.owner() == process && entry.mark.original.is_none();
+        match self {
+            Old::Seen(seen) => seen.covers(entry.dot),
+            Old::Replaced { seen, ended, by } => {
+                is_value_of(*ended) || seen.covers(entry.dot) && !is_by(*by)
+            }
+            Old::Before(start) => {
+                // The clock may have been set back between the two processes.
+                engine.predecessor.as_ref().is_some_and(|it| is_value_of(it.incarnation()))
+                    || entry.stamp.millis() < *start && !is_by(engine.me.incarnation())
+            }
+        }
+    }
+}
+
+/// The names to clean up after.
+type Plan = BTreeMap<String, Old>;
+
+/// Makes plans from consecutive looks.
+#[derive(Default)]
+struct Planner {
+    before: Look,
+    /// The silent processes about which this node has decided.
+    decided: BTreeSet<NodeId>,
+}
+
+impl Planner {
+    /// A process must be away at two looks. The links of a split do not all end at one moment, and
+    /// the writes of a new process may arrive before the news of it.
+    fn plan(&mut self, engine: &Engine, look: Look) -> Plan {
+        let mut plan = Plan::new();
+        self.decided.retain(|id| look.presence.get(id).is_some_and(|it| *it != Presence::Up));
+        for (id, before) in &self.before.presence {
+            let seen = Arc::clone(&self.before.seen);
+            let old = match (before, look.presence.get(id)) {
+                (_, None) => look.presence.keys().find(|next| next.supersedes(id)).map(|next| {
+                    Old::Replaced { seen, ended: id.incarnation(), by: next.incarnation() }
+                }),
+                (Presence::Up, _) | (_, Some(Presence::Up)) => None,
+                (_, Some(Presence::Ended)) => Some(Old::Seen(seen)),
+                // Decided only once: while a split heals, a majority is linked before the rest.
+                (_, Some(Presence::Silent)) => (self.decided.insert(id.clone())
+                    && is_majority(engine))
+                .then_some(Old::Seen(seen)),
+            };
+            plan.extend(old.map(|old| (id.name.clone(), old)));
+        }
+        self.before = look;
+        plan
+    }
+}
+
+/// Returns true if this node reaches most members, or half of them with the lowest name.
+fn is_majority(engine: &Engine) -> bool {
+    let others = engine.other_members();
+    let (near, far): (Vec<_>, Vec<_>) =
+        others.iter().partition(|(id, _)| engine.mesh.link(*id).is_some());
+    let lowest = near.iter().map(|(_, name)| &name[..]).fold(&engine.me.name[..], Ord::min);
+    let has_lowest = far.iter().all(|(_, name)| lowest < &name[..]);
+    (near.len() + 1, has_lowest) > (far.len(), false)
+}
+
+/// The clean-up of one fragment.
+#[derive(Clone)]
+struct Cleaner {
+    raw: RawTable,
+    part: Arc<SharedTable>,
+    belongs: Arc<Belongs>,
+}
+
+impl Cleaner {
+    async fn run(self) {
+        let engine = self.raw.engine();
+        let mut planner = Planner::default();
+        let mut start = Millis(u64::MAX);
+        let mut last_cause = None;
+        let mut searched = Arc::default();
+        let mut rested = Instant::now();
+        loop {
+            let seen = Arc::clone(&planner.before.seen);
+            let mut plan = planner.plan(engine, self.look());
+            // A clock that is set ahead must not make later writes look older than this process.
+            start = start.min(Millis(now().0.saturating_sub(steady().since(engine.started))));
+            plan.insert(engine.me.name.clone(), Old::Before(start));
+            let cause = Some(self.cause(&plan, &planner.before, &seen));
+            if cause != last_cause || seen != searched && rested <= Instant::now() {
+                let work = self.sweep(Arc::new(plan)).await;
+                rested = Instant::now() + REST * work;
+                last_cause = cause;
+                searched = seen;
+            }
+            sleep(LOOK).await;
+        }
+    }
+
+    fn look(&self) -> Look {
+        let engine = self.raw.engine();
+        let seen = Arc::new(self.part.peek(|table| table.seen()));
+        Look { seen, presence: engine.presence(&engine.node.lock()) }
+    }
+
+    /// Returns the state whose change calls for a search at once: the names of the plan, and the
+    /// writes of processes that are not up.
+    fn cause(
+        &self,
+        plan: &Plan,
+        look: &Look,
+        seen: &VersionVector,
+    ) -> (Vec<String>, VersionVector) {
+        let up = look.presence.iter().filter(|(_, presence)| **presence == Presence::Up);
+        let running: BTreeSet<_> =
+            up.map(|(id, _)| id.incarnation()).chain([self.part.me, Incarnation::LOG]).collect();
+        let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
+        (plan.keys().cloned().collect(), others.collect())
+    }
+
+    /// Removes all orphans. Returns the time of the search, without that of the removals.
+    async fn sweep(&self, plan: Arc<Plan>) -> Duration {
+        let mut cursor = 0;
+        let mut work = Duration::ZERO;
+        loop {
+            let cleaner = self.clone();
+            let plan = Arc::clone(&plan);
+            let begun = Instant::now();
+            let search =
+                self.raw.engine().runtime.spawn_blocking(move || cleaner.search(&plan, cursor));
+            let Ok((orphans, next)) = search.await else { return work };
+            work += begun.elapsed();
+            let orphans = Arc::new(orphans);
+            // The table may be paused, or have no leader yet.
+            while !orphans.is_empty() && self.delete(&orphans).await.is_err() {
+                sleep(LOOK).await;
+            }
+            if next == 0 {
+                return work;
+            }
+            cursor = next;
+        }
+    }
+
+    /// Returns the orphans among the records from `cursor` on, and the next cursor.
+    fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
+        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        let see = &mut |key: &[u8]| keys.push(key.into());
+        let next = self.part.records.scan_strings(cursor, PAGE, self.part.now(), see);
+        let orphans = keys.into_iter().filter_map(|key| {
+            let siblings = self.part.records.siblings(&key, self.part.now());
+            let is_orphan = self.is_orphan(plan, &key, &siblings);
+            is_orphan.then(|| (key, dots(&siblings)))
+        });
+        (orphans.collect(), next)
+    }
+
+    fn is_orphan(&self, plan: &Plan, stored: &[u8], siblings: &[Kept]) -> bool {
+        let engine = self.raw.engine();
+        let gone =
+            plan.iter().filter(|(_, old)| siblings.iter().all(|it| old.has(engine, &it.entry())));
+        let names: Vec<&str> = gone.map(|(name, _)| &name[..]).collect();
+        if names.is_empty() {
+            return false;
+        }
+        let shown = match self.part.records.conflict(stored, self.part.now()) {
+            // An undecided key stays.
+            Some(all) => self.part.records.decide(stored, &all).unwrap_or(None),
+            None => self.part.get(stored).map(|kept| kept.entry().to_entry()),
+        };
+        let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref())) else { return false };
+        let (key, value) =
+            self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
+        let belongs = || (self.belongs)(&names, &key, value);
+        engine.tasks.call("remove_when_down", Some(&self.part.name), belongs) == Ok(true)
+    }
+
+    /// Deletes the orphans that were not written again since the search.
+    async fn delete(&self, orphans: &Arc<Orphans>) -> Result<(), WriteError> {
+        let delete = |at: &mut Transaction<'_>| {
+            let part = Arc::clone(&self.part);
+            let found = Arc::clone(orphans);
+            at.spare(move |key| {
+                found.get(key) != Some(&dots(&part.records.siblings(key, part.now())))
+            });
+            orphans.keys().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
+        };
+        self.raw.write_with(&self.part, Ack::Local, LOOK, delete).await.map(drop)
+    }
+}
+
+fn dots(siblings: &[Kept]) -> Vec<Dot> {
+    siblings.iter().map(|kept| kept.entry().dot).collect()
+}
