@@ -98,7 +98,7 @@ pub mod raw {
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
     pub use crate::table::transact::Call;
-    pub use crate::table::{RawTable, Value, Version};
+    pub use crate::table::{RawTable, Value};
     pub use crate::topics::LocalTopics;
     pub use crate::watch::{Filter, Watch};
     pub use tombolo_data::{

@@ -38,7 +38,7 @@ use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Declaration, Dot, Encoding, EntryRef, Kind};
+use tombolo_core::{Declaration, Encoding, EntryRef, Kind};
 use tombolo_data::{Aspect, Subject};
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
@@ -50,10 +50,6 @@ const PREFETCHED: usize = 64;
 
 /// Maximum number of collection members that one call of a scan skips.
 const MOST_PASSED: usize = 4_096;
-
-/// Version of a key's value; see [`RawTable::version`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Version(Dot);
 
 /// A value that outlives the read. It dereferences to its bytes, which its clones share.
 #[derive(Clone)]
@@ -222,20 +218,11 @@ impl RawTable {
         self.part(key).read(key, |entry| look(entry.and_then(|entry| record(&entry))))
     }
 
-    /// Returns the version of the value that `key` shows; `None` if it shows none. Every write and
-    /// every change of the expiry produces a new version. Nodes that show the same write return the
-    /// same version.
-    pub fn version(&self, key: &[u8]) -> Option<Version> {
-        self.part(key).read(key, |entry| {
-            let entry = entry.filter(|entry| entry.value.is_some())?;
-            Some(Version(entry.dot))
-        })
-    }
-
     /// Returns the receipt of the write that readers see under `key`. It changes with every write,
-    /// also if the value stays the same. `None` if the key holds no string.
+    /// also of the same value or of the expiry, and is equal on nodes that show the same write.
+    /// `None` if the key holds no string.
     pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
-        let Version(dot) = self.version(key)?;
+        let dot = self.part(key).read(key, |entry| Some(entry?.dot))?;
         Some(Receipt { origin: dot.origin, fragment: self.part(key).fragment, seq: dot.seq })
     }
 

@@ -28,9 +28,9 @@ async fn every_read_shows_the_increments() {
     }
     assert_eq!(value(&table, b"set"), Some(b"8".to_vec()));
     assert_eq!(table.get(b"new").as_deref(), Some(&b"6"[..]));
-    let version = table.version(b"set");
+    let version = table.last_write(b"set");
     add(&table, b"set", 1).await;
-    assert_ne!(table.version(b"set"), version);
+    assert_ne!(table.last_write(b"set"), version);
     let all = [(b"new".to_vec(), b"6".to_vec()), (b"set".to_vec(), b"9".to_vec())];
     assert_eq!(content(&table), all);
     let mut scanned = Vec::new();

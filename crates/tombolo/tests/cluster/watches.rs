@@ -125,16 +125,16 @@ async fn a_watch_of_changes_leaves_out_the_content() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_write_gives_a_key_another_version_on_all_nodes() {
     let (_nodes, tables) = cluster(2).await;
-    assert_eq!(tables[0].version(b"k"), None);
+    assert_eq!(tables[0].last_write(b"k"), None);
     let mut versions = Vec::new();
     for _ in 0..3 {
         tables[0].insert(b"k", b"same", None).unwrap();
-        versions.push(tables[0].version(b"k").expect("the key has a value"));
+        versions.push(tables[0].last_write(b"k").expect("the key has a value"));
     }
     assert!(versions[0] != versions[1] && versions[1] != versions[2]);
-    until("the other has it, too", || tables[1].version(b"k") == Some(versions[2])).await;
+    until("the other has it, too", || tables[1].last_write(b"k") == Some(versions[2])).await;
     tables[1].remove(b"k").unwrap();
-    assert_eq!(tables[1].version(b"k"), None);
+    assert_eq!(tables[1].last_write(b"k"), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tombolo::Node;
-use tombolo::raw::{Account, RawTable, Version};
+use tombolo::Receipt;
+use tombolo::raw::{Account, RawTable};
 
 use crate::lock::lock;
 use crate::resp::clients::registry::Registry;
@@ -130,7 +131,7 @@ pub(super) struct Written {
 }
 
 /// A client id, and the version of a value that this client has read.
-type Seen = (u64, Option<Version>);
+type Seen = (u64, Option<Receipt>);
 
 /// Clients that have read keys of one table.
 #[derive(Default)]
@@ -154,7 +155,7 @@ impl Readers {
     pub(crate) fn note(&self, caches: &Caches, client: u64, table: &RawTable, key: &[u8]) {
         // Take the version before the client reads. A write in between then causes an extra
         // invalidation, never a missed one.
-        let seen = table.version(key);
+        let seen = table.last_write(key);
         let mut known = lock(&self.0);
         // Replace the client's earlier read, so that only its latest version is compared.
         known.forget(client, key);
@@ -255,7 +256,7 @@ impl Readers {
             if !known.readers.contains_key(key) {
                 continue;
             }
-            let version = table.version(key);
+            let version = table.last_write(key);
             // Collections have no versions, so every change invalidates them.
             let is_stale = |(reader, seen): &mut Seen| {
                 (*is_member || *seen != version) && !held_from.contains(&(*reader, key))
