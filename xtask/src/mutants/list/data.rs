@@ -320,8 +320,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a long request misses arrivals under watched keys",
         seeds: 0,
         file: "leader.rs",
-        right: "written.\n        if let Some(served) = self.early_result(request, call)",
-        wrong: "written.\n        if let Some(served) = self.early_result(request, &Call::default())",
+        right: ".\n        if let Some(served) = self.early_result(request, call)",
+        wrong: ".\n        if let Some(served) = self.early_result(request, &Call::default())",
     },
     Mutant {
         name: "data: the outcome of a sum is a new write",
