@@ -1,12 +1,12 @@
 //! The members of a hash, a set, a sorted set or a list, and the records of a stream, for reading.
 
 use crate::counter::as_integer;
-use crate::encoding::CollectionType;
+use crate::encoding::{CollectionType, Extents};
 use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::ORDERED;
 use crate::records::{Collection, Member};
 use crate::time::moment;
-use std::{fmt, iter, ops::Range, sync::Arc, time::SystemTime};
+use std::{borrow::Cow, fmt, iter, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::Millis;
 
 /// The members under a key, as they were when they were read. Later writes do not change them.
@@ -107,6 +107,11 @@ impl Members {
     pub(crate) fn count_below(&self, name: &[u8]) -> usize {
         self.charge(LOOKUP, 0);
         self.found.as_ref().map_or(0, |found| found.count_below(name))
+    }
+
+    /// See [`Collection::extents`].
+    pub(crate) fn extents(&self) -> Cow<'_, Extents> {
+        self.found.as_ref().map(|found| found.extents()).unwrap_or_default()
     }
 
     /// See [`Collection::filed`].

@@ -1,10 +1,10 @@
 //! The interface by which the rules read a table. The store implements it.
 
-use crate::encoding::{CollectionType, Lifetime, PartKey, Tally};
+use crate::encoding::{CollectionType, Extents, Lifetime, PartKey, Tally};
 use crate::error::TransactionError;
 use crate::time::moment;
 use crate::usage::Usage;
-use std::{ops::Range, sync::Arc, time::SystemTime};
+use std::{borrow::Cow, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::{Entry, EntryRef, Millis};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
@@ -162,6 +162,9 @@ pub trait Collection: Send + Sync {
         from: &[u8],
         to: &[u8],
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>);
+
+    /// The runs that the entries of a stream belong to.
+    fn extents(&self) -> Cow<'_, Extents>;
 
     /// The members with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;

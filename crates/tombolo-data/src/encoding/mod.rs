@@ -7,6 +7,7 @@
 //! collection.
 
 pub(crate) mod batch;
+mod extents;
 mod id;
 mod lifetime;
 mod place;
@@ -15,6 +16,7 @@ mod reach;
 pub(crate) mod stream;
 mod sum;
 
+pub use extents::Extents;
 pub use id::StreamId;
 pub use lifetime::Lifetime;
 pub use place::Place;

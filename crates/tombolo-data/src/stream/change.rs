@@ -42,7 +42,7 @@ pub enum Keep {
 /// Only the leader may commit these changes.
 pub struct StreamMut<'t, 'a> {
     pub(super) editor: Editor<'t, 'a>,
-    pub(super) runs: Vec<(RunId, Run)>,
+    runs: Vec<(RunId, Run)>,
     head: Head,
     len: usize,
     pub(super) has_holes: bool,
@@ -313,9 +313,12 @@ impl StreamMut<'_, '_> {
             false => self.editor.transaction.new_name(),
         };
         self.put(&Section::Groups.name(group), &Definition { floor, generation, progress })?;
-        for (id, run) in self.runs.clone() {
-            if run.first > StreamId::MIN && run.first <= after {
-                let mark = Mark::at(after.min(run.last), progress);
+        for (id, run) in stream.covering_runs() {
+            let mut mark = Mark::at(after.min(run.last), progress);
+            if mark.passed > StreamId::MIN && run.first <= after {
+                if !self.has_written(&run) {
+                    mark.gaps = stream.gaps_in(id, run.first..=mark.passed);
+                }
                 self.put(&mark_name(group, generation, &id), &mark)?;
             }
         }
@@ -370,10 +373,9 @@ impl StreamMut<'_, '_> {
         let stream = self.stream()?;
         let at = self.own_run();
         let own = self.runs[at].0;
-        let is_spent = |(id, run): &mut (RunId, Run)| {
-            *id != own && stream.ranks_of(run.first..=run.last).is_empty()
-        };
-        let spent: Vec<_> = self.runs.extract_if(.., is_spent).collect();
+        let extents = stream.records.extents();
+        let is_spent = |id: &RunId| *id != own && extents.of(*id).is_none();
+        let spent: Vec<_> = self.runs.extract_if(.., |(id, _)| is_spent(id)).collect();
         if spent.is_empty() {
             return Ok(());
         }
@@ -384,7 +386,7 @@ impl StreamMut<'_, '_> {
         let run = self.change_own_run(|run| run.added = run.added.wrapping_add(more))?;
         for group in stream.groups() {
             for mark in stream.below(Section::Marks.name_in(group.name(), &[])) {
-                if self.runs.iter().all(|(run, _)| !mark.name().ends_with(run)) {
+                if mark.name().last_chunk().is_none_or(is_spent) {
                     self.editor.remove_known(mark.name())?;
                 }
             }

@@ -1,6 +1,7 @@
 //! The work of a consumer group: delivering, claiming and acknowledging entries.
 
 use super::change::StreamMut;
+use super::gaps::note_gap;
 use super::group::{Consumer, Counts, Pending};
 use super::read::{Stream, StreamEntry};
 use crate::encoding::StreamId;
@@ -14,9 +15,6 @@ const PRECISION: u64 = 10;
 
 /// Number of pending entries that a claim looks at, for each that it may return.
 const ATTEMPTS: usize = 10;
-
-/// Number of gaps that a mark remembers: the first half of them, and the latest.
-const GAPS: usize = 32;
 
 /// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
 ///
@@ -44,7 +42,7 @@ struct Backlog<'s, I> {
     last: StreamId,
     /// True if no entry of the run is on its way to this node.
     is_complete: bool,
-    /// The gaps that were passed. `None` for this writer's run, in which nothing can be missing.
+    /// The gaps that were passed. `None` if no gap can fill.
     gaps: Option<Vec<Gap>>,
     later: I,
     next: Option<StreamEntry<'s>>,
@@ -57,21 +55,11 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
         let next = self.later.find(|entry| entry.run == self.run);
         self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
         if self.is_complete {
-            self.note_gap(next.map_or(self.last, |entry| entry.previous));
+            if let Some(gaps) = &mut self.gaps {
+                note_gap(gaps, self.passed, next.map_or(self.last, |entry| entry.previous));
+            }
             self.passed = next.and_then(|entry| entry.id.previous()).unwrap_or(self.last);
         }
-    }
-
-    /// Notes that the run has no entry after the passed ones, up to `last`.
-    fn note_gap(&mut self, last: StreamId) {
-        let Some(first) = self.passed.next().filter(|first| *first <= last) else { return };
-        let Some(gaps) = &mut self.gaps else { return };
-        if gaps.len() >= GAPS {
-            // The later gaps now stand for this one, too.
-            let Gap { back_to, .. } = gaps.remove(GAPS / 2);
-            gaps[GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
-        }
-        gaps.push(Gap { back_to: self.passed, first, last });
     }
 }
 
@@ -113,13 +101,15 @@ impl GroupMut<'_, '_, '_> {
         let stream = self.stream()?;
         let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
         let mut backlogs = Vec::new();
-        for (id, run) in &self.stream.runs {
+        let runs = stream.covering_runs();
+        for (id, run) in &runs {
             let passed = group.passed(*id, run);
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
             let is_complete = !stream.has_holes || self.stream.has_written(run);
             let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
-            let gaps = (!self.stream.has_written(run)).then(known);
-            let later = stream.range(from..=run.last);
+            // Another leader's gaps in this writer's run are searched only once the table is whole.
+            let gaps = (stream.has_holes || !self.stream.has_written(run)).then(known);
+            let later = stream.along(*id, from..=run.last);
             let last = run.last;
             let mut backlog = Backlog {
                 run: *id,
@@ -134,7 +124,7 @@ impl GroupMut<'_, '_, '_> {
             backlog.advance();
             backlogs.push(backlog);
         }
-        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &self.stream.runs));
+        let counts = (!backlogs.is_empty()).then(|| Counts::of(&stream, &runs));
         let mut progress = group.progress;
         let mut delivered = 0;
         while let Some(counts) = counts.as_ref().filter(|_| delivered < count) {

@@ -2,16 +2,10 @@
 
 use super::read::{Stream, added};
 use crate::encoding::StreamId;
-use crate::encoding::stream::{
-    Definition, Delivery, Gap, Mark, Progress, Run, RunId, Section, Times,
-};
+use crate::encoding::stream::{Definition, Delivery, Mark, Progress, Run, RunId, Section, Times};
 use crate::encoding::stream::{Generation, decode, filing_of, mark_name};
 use crate::records::Member;
 use std::ops::{Range, RangeInclusive};
-
-/// Maximum number of entries that are searched to tell if a gap has filled. Entries of other runs
-/// may lie in the gap, and every read of the group repeats the search.
-const SEARCHED: usize = 64;
 
 /// A consumer group; from [`Stream::group`].
 #[derive(Clone, Debug)]
@@ -135,10 +129,7 @@ impl Stream {
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
         // Amid a sync, a mark may arrive before the removals that made its gaps.
         for (run, mark) in marks.iter_mut().filter(|_| !self.has_holes) {
-            let is_filled = |gap: &Gap| {
-                self.range(gap.first..=gap.last).take(SEARCHED).any(|entry| entry.run == *run)
-            };
-            if let Some(at) = mark.gaps.iter().position(is_filled) {
+            if let Some(at) = mark.gaps.iter().position(|gap| self.fills(*run, gap)) {
                 mark.passed = mark.gaps[at].back_to;
                 mark.gaps.truncate(at);
             }
@@ -168,9 +159,9 @@ impl<'s> Group<'s> {
 
     /// The lowest id of an entry that is still to be delivered.
     pub fn next_id(&self) -> Option<StreamId> {
-        let next = self.stream.runs().filter_map(|(id, run)| {
+        let next = self.stream.covering_runs().into_iter().filter_map(|(id, run)| {
             let ahead = self.passed(id, &run).next()?..=run.last;
-            Some(self.stream.range(ahead).find(|entry| entry.run == id)?.id)
+            Some(self.stream.along(id, ahead).find(|entry| entry.run == id)?.id)
         });
         next.min()
     }
@@ -183,7 +174,7 @@ impl<'s> Group<'s> {
     /// Number of entries that are still to be delivered, if that can be told without counting them.
     /// After a split it may be wrong until the group has read them all.
     pub fn lag(&self) -> Option<i64> {
-        let runs: Vec<_> = self.stream.runs().collect();
+        let runs = self.stream.covering_runs();
         let counts = Counts::of(self.stream, &runs);
         let Progress { delivered, read } = self.progress;
         let is_passed = |(id, run): &(RunId, Run)| self.passed(*id, run) >= run.last;

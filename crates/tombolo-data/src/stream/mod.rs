@@ -6,6 +6,7 @@
 
 mod change;
 mod deliver;
+mod gaps;
 mod group;
 mod read;
 

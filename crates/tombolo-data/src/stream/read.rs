@@ -132,7 +132,8 @@ impl Stream {
 
     /// Number of entries that were ever added.
     pub fn entries_added(&self) -> u64 {
-        added(self.runs().map(|(_, run)| run))
+        // The record that has counted an entry may be lost.
+        added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
     }
 
     /// The entry with this id.
@@ -197,10 +198,39 @@ impl Stream {
         all.take_while(move |record| record.name().starts_with(&prefix))
     }
 
+    /// Returns the records of the runs, in the order of their ids.
     pub(super) fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
         let all = self.records.range(0..self.records.ranks());
         let runs = all.take_while(|record| Section::Runs.has(record.name()));
         runs.filter_map(|run| Some((*run.name().last_chunk()?, decode(run.value()))))
+    }
+
+    /// Returns runs that cover every entry, also one whose run has an older record or none.
+    pub(super) fn covering_runs(&self) -> Vec<(RunId, Run)> {
+        let mut runs: Vec<_> = self.runs().collect();
+        for (id, extent) in self.records.extents().iter() {
+            let at = runs.binary_search_by_key(&id, |(id, _)| *id).unwrap_or_else(|at| {
+                runs.insert(at, (id, Run::default()));
+                at
+            });
+            let run = &mut runs[at].1;
+            if run.last < *extent.end() {
+                let last = self.range_back(extent).find(|entry| entry.run == id);
+                run.last = last.map_or(run.last, |entry| entry.id.max(run.last));
+            }
+        }
+        runs
+    }
+
+    /// Returns the entries with these ids among which those of `run` lie.
+    pub(super) fn along(
+        &self,
+        run: RunId,
+        ids: RangeInclusive<StreamId>,
+    ) -> impl Iterator<Item = StreamEntry<'_>> {
+        let extent = self.records.extents().of(run);
+        let shared = extent.map(|it| *it.start().max(ids.start())..=*it.end().min(ids.end()));
+        shared.into_iter().flat_map(|ids| self.range(ids))
     }
 
     fn head(&self) -> Head {

@@ -17,6 +17,7 @@ mod peers;
 mod policies;
 mod renewals;
 mod streams;
+mod torn_streams;
 
 use tombolo_sim::play;
 

@@ -2,11 +2,11 @@
 
 use crate::scenario;
 
-const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 100";
+pub(crate) const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 100";
 const SYNC_BEGINS: &str = "heal 0 1 \n link 0 1 \n come 1 0 receiving";
 
 /// Plays `story` on two linked nodes, of which node 0 leads. The stream `k0` has the group `g`.
-fn on_two_nodes(story: &str) {
+pub(crate) fn on_two_nodes(story: &str) {
     let beginning = "streams consistency=ordered \n start all \n wait 60 \n link all \n wait 60
          send 0 XGROUP CREATE k0 g 0 MKSTREAM \n rest";
     scenario(2, &format!("{beginning} \n {story} \n whole"));

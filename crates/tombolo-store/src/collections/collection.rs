@@ -6,9 +6,9 @@ use crate::page::{self, Page};
 use crate::record::Record;
 use crate::uses::used_again;
 use std::sync::Arc;
-use std::{iter, ops::Range};
+use std::{borrow::Cow, iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role, Tally};
+use tombolo_data::encoding::{CollectionType, Extents, Lifetime, PartKey, Role, Tally};
 use tombolo_data::{self as data, Member, Sampled, Usage};
 
 /// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
@@ -242,6 +242,10 @@ impl data::Collection for Collection {
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
         let (count, all) = self.members().map(|members| members.filed(number, from, to)).unzip();
         (count.unwrap_or(0), Box::new(all.into_iter().flatten()))
+    }
+
+    fn extents(&self) -> Cow<'_, Extents> {
+        self.members().map(Members::extents).unwrap_or_default()
     }
 
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {

@@ -5,11 +5,12 @@ use super::summed::{Summed, member_of, name_of};
 use crate::map::UNWALKED_BITS;
 use crate::page::Page;
 use crate::record::Record;
+use std::borrow::Cow;
 use std::ops::Range;
 use tombolo_core::{Dot, EntryRef, Millis, Original, fingerprint_of};
 use tombolo_data::Member;
 use tombolo_data::encoding::{CollectionType, PartKey, Role, Sum, Total};
-use tombolo_data::encoding::{stream_filing, stream_order};
+use tombolo_data::encoding::{Extents, stream_filing, stream_order};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The record of a member, as an item of a sorted sequence.
@@ -78,6 +79,8 @@ pub struct Members {
     by_score: Ranked<Listed>,
     /// The records of those members that have increments.
     summed: Ranked<Summed>,
+    /// The runs of the entries in `by_name`, for a stream.
+    extents: Extents,
     /// The sum of the fingerprints of `by_name`.
     fingerprint: u64,
 }
@@ -91,6 +94,7 @@ impl Members {
             by_name: Ranked::default(),
             by_score: Ranked::default(),
             summed: Ranked::default(),
+            extents: Extents::default(),
             fingerprint: 0,
         }
     }
@@ -204,6 +208,15 @@ impl Members {
         let count = packed.len() + ranks.len();
         let listed = self.by_score.range(ranks).map(|listed| listed.member(self.of));
         (count, packed.into_iter().chain(listed))
+    }
+
+    /// The runs that the entries of a stream belong to.
+    pub(super) fn extents(&self) -> Cow<'_, Extents> {
+        let mut extents = Cow::Borrowed(&self.extents);
+        for (name, entry) in self.page().into_iter().flat_map(Page::members) {
+            extents.to_mut().add(name, entry.value.unwrap_or_default());
+        }
+        extents
     }
 
     /// The members with these ranks, in their order.
@@ -345,6 +358,14 @@ impl Members {
         let lost = old.as_ref().map_or(0, |old| share(&old.record));
         let gained = record.as_ref().map_or(0, share);
         self.fingerprint = self.fingerprint.wrapping_add(gained).wrapping_sub(lost);
+        if self.of == CollectionType::Stream {
+            if let Some(value) = old.as_ref().and_then(|old| old.record.entry().value) {
+                self.extents.remove(name, value);
+            }
+            if let Some(value) = record.as_ref().and_then(|record| record.entry().value) {
+                self.extents.add(name, value);
+            }
+        }
         if let Some(order) = old.and_then(|old| second_order(self.of, name, old.record.entry())) {
             self.by_score.remove((order, name));
         }

@@ -47,6 +47,27 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "",
     },
     Mutant {
+        name: "stream: a run ends where its record says",
+        seeds: 0,
+        file: "stream/read.rs",
+        right: "if run.last < *extent.end() {",
+        wrong: "if false {",
+    },
+    Mutant {
+        name: "stream: a group that is moved notes no gaps",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "if !self.has_written(&run) {",
+        wrong: "if false {",
+    },
+    Mutant {
+        name: "stream: a writer that is catching up drops the gaps in its run",
+        seeds: 0,
+        file: "stream/deliver.rs",
+        right: "(stream.has_holes || !self.stream.has_written(run))",
+        wrong: "(!self.stream.has_written(run))",
+    },
+    Mutant {
         name: "stream: a claim drops an entry that may still arrive",
         seeds: 0,
         file: "stream/deliver.rs",
@@ -92,8 +113,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "stream: a run with entries is folded",
         seeds: 500,
         file: "stream/change.rs",
-        right: "stream.ranks_of(run.first..=run.last).is_empty()",
-        wrong: "stream.get(run.first).is_none()",
+        right: "extents.of(*id).is_none()",
+        wrong: "extents.of(*id).is_none_or(|ids| ids.start() == ids.end())",
     },
     Mutant {
         name: "stream: a copy has the runs of its original",

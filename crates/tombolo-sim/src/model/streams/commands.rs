@@ -250,7 +250,7 @@ impl Step<'_> {
         self.stream.groups.entry(name.to_string()).or_default().last = after;
         self.events.push(Event::Define(name.to_string()));
         // The client has no say about the entries of another island, unless it names a later id.
-        if after > self.stream.last || self.liberty.has_holes {
+        if after > self.stream.last {
             self.events.push(Event::Waive(name.to_string(), Id::MIN..=after));
         }
         let seen = self.stream.entries.range(..=after);
@@ -286,6 +286,7 @@ impl Step<'_> {
                 self.events.push(Event::Waive(name.to_string(), *id..=*id));
             } else {
                 group.pending.insert(*id, (consumer.to_string(), 1));
+                self.events.push(Event::Deliver(name.to_string(), *id));
             }
         }
         Ok(ids)

@@ -46,6 +46,8 @@ pub(crate) enum Event {
     Define(String),
     /// A group is destroyed.
     Destroy(String),
+    /// A group delivers an entry, which becomes pending.
+    Deliver(String, Id),
     /// A client tells a group that it does not need these entries, or not again.
     Waive(String, RangeInclusive<Id>),
     /// The number of added entries is set.

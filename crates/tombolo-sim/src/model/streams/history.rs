@@ -57,6 +57,7 @@ struct Entry {
 struct Key {
     entries: Vec<Entry>,
     waived: Vec<(At, String, RangeInclusive<Id>)>,
+    delivered: Vec<(At, String, Id)>,
     /// The other events that the checks need.
     events: Vec<(At, Event)>,
     /// The transactions that wrote the key.
@@ -107,6 +108,7 @@ impl StreamHistory {
                 }
                 Event::Copy(from, entries) => self.copy(at, &from, name, entries, latest),
                 Event::Waive(group, ids) => key.waived.push((at, group, ids)),
+                Event::Deliver(group, id) => key.delivered.push((at, group, id)),
                 Event::Other => {}
                 event => key.events.push((at, event)),
             }
@@ -128,10 +130,13 @@ impl StreamHistory {
         let end = At { event: usize::MAX, ..at };
         let waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
+        let delivered: Vec<_> =
+            source.delivered.iter().map(|it| (end, it.1.clone(), it.2)).collect();
         let has_forked = !self.is_serial(from, &writing.knew, latest);
         let key = self.keys.entry(to.to_string()).or_default();
         key.entries.extend(copied);
         key.waived.extend(waived);
+        key.delivered.extend(delivered);
         key.events.push((at, Event::Recount));
         key.has_forked |= has_forked;
     }
@@ -288,8 +293,13 @@ impl StreamHistory {
         let last: Vec<At> = known().filter(is_last).collect();
         // A group that is created or moved delivers again what was waived before.
         let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
+        let was_delivered = |id: &Id| {
+            let mut all = key.delivered.iter().filter(|(_, by, of)| by == group && of == id);
+            all.any(|(at, ..)| counts(*at) && self.may_lack_record(witness, key, *at))
+        };
         let is_done = |id: &Id| {
             delivered.contains(id)
+                || was_delivered(id)
                 || stream.groups[group].pending.contains_key(id)
                 || key
                     .waived
@@ -303,6 +313,17 @@ impl StreamHistory {
         };
         let text = format!("{group} of {name} never delivers {entry:?}; it is {stream:?}");
         Err(("a group delivers every entry", text))
+    }
+
+    /// Tests if a `delivery` may have ended although no client has seen it pending: its record was
+    /// lost with its leader (rule 16), or deleted by a node that did not have the group yet.
+    fn may_lack_record(&self, witness: &Witness, key: &Key, delivery: At) -> bool {
+        let deletes = |(at, event): &(At, Event)| {
+            *event == Event::Delete
+                && self.writings[at.by].has_holes
+                && self.knew(*at, delivery) > Known::No
+        };
+        witness.has_lost || key.events.iter().any(deletes)
     }
 
     /// Checks at the end that a stream has counted each entry once.
