@@ -59,7 +59,7 @@ impl<S: Store> Replica<S> {
         self.delta.clear();
         let mut visible = false;
         let mut kept = 0;
-        let mut newest = None;
+        let mut meant = None;
         let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
         // Each node that adds an object owns a copy, so the object outlasts all but the last.
         let is_copy_of_another = |entry: &EntryRef<'_>| {
@@ -78,9 +78,11 @@ impl<S: Store> Replica<S> {
                 return;
             }
             visible |= !hidden && entry.is_visible(now);
-            newest = newest.max(Some(entry.original()));
+            // A sibling that has expired is not the value that the writer means.
+            meant = meant.max(Some((entry.is_visible(now), entry.original())));
             delta.remove(entry.dot, fingerprint_of(key, &entry));
         });
+        let newest = meant.map(|(_, original)| original);
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
             Change::Renew { expires, owner, .. } => (expires, Some(owner), newest),

@@ -24,15 +24,16 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 }
 
 /// Returns the stamp and the dot of the write that made the value of an event. A renewal is
-/// followed back to the newest value that it replaced.
+/// followed back to the newest visible value that it replaced.
 fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
     // The outcome of a sum renews its last increment, and not a reset beside that.
     let is_reset = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).is_removal(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
     let renewed = replaced.filter(|it| op.cause != Cause::Resolution || !is_reset(it));
+    let is_visible = |it: &Op| it.expires.is_none_or(|at| op.stamp.millis() < at);
     match op.mark.original {
-        Some(_) => renewed.filter_map(|it| written(log, it.dot)).max(),
+        Some(_) => renewed.map(|it| (is_visible(it), written(log, it.dot))).max()?.1,
         None => Some((op.stamp, op.dot)),
     }
 }

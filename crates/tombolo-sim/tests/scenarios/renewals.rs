@@ -124,3 +124,20 @@ fn a_clean_up_does_not_undo_an_earlier_write_that_it_has_not_seen() {
 fn a_clean_up_outlasts_the_value_and_its_earlier_renewals() {
     in_a_split("renew 1 a 90000 \n wait 20 \n retract 0 a", "-");
 }
+
+#[test]
+fn a_renewal_outlasts_the_delete_of_a_sibling_that_had_expired() {
+    scenario(
+        2,
+        "declare policy=newest \n start all \n wait 60 \n link all \n wait 60
+         put 0 a kept
+         pass 5
+         put 1 a brief 10
+         deliver 1 0 ops 1
+         del 1 a
+         pass 15
+         renew 0 a 90000
+         whole
+         expect 1 a kept",
+    );
+}

@@ -451,4 +451,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "if !self.precedence.removes_unseen(self.precedence.epoch()) {",
         wrong: "if true {",
     },
+    Mutant {
+        name: "9: a renewal names a sibling that has expired",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "(entry.is_visible(now), entry.original())",
+        wrong: "(true, entry.original())",
+    },
 ];
