@@ -18,8 +18,8 @@
 //!
 //! After a peer's link is gone, the last measurement of its clock still counts, until the member is
 //! forgotten: a node that is cut off keeps the right time although its own clock jumps. If the
-//! peer's clock was wrong, the cluster time that both followed counts instead. A node that
-//! never met another one has only its own clock to follow.
+//! peer's clock was wrong, and no majority has left the cluster time, that time counts instead. A
+//! node that never met another one has only its own clock to follow.
 
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -157,8 +157,8 @@ impl ClusterClock {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
             // Nobody would see a wrong clock being set right. It could form a majority with
-            // another that jumps much later.
-            if reading.ahead.abs_diff(self.ahead) > self.max_drift {
+            // another that jumps much later. A clock of the present majority may be right.
+            if self.left_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift {
                 reading.ahead = self.ahead;
             }
         }
