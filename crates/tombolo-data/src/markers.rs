@@ -26,6 +26,10 @@ pub(crate) fn narrow<S: Store>(
     let wide =
         parts.filter(|it| it.role == Role::Cleared && !Reach::parse(it.name).dots().all(is_seen));
     for record in wide.map(PartKey::to_bytes).collect::<Vec<_>>() {
+        // An equal marker of another node has deleted these members already.
+        if table.store().clear_markers().contains(&record[..]) {
+            continue;
+        }
         let marker = PartKey::parse(&record).expect("the record was parsed before");
         let found = records.collection(marker.key, now);
         let mut seen = Tally::default();
