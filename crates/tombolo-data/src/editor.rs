@@ -26,8 +26,10 @@ pub(crate) struct Editor<'t, 'a> {
     pub(crate) key: &'t [u8],
     /// The members at the last read.
     pub(crate) before: Members,
-    /// The records of an earlier collection under the key, until a new one has begun.
+    /// The records of an earlier collection under the key, if the last read found no members.
     earlier: Option<Arc<dyn Collection>>,
+    /// True once a member was written since that read.
+    has_begun: bool,
     /// The highest position of a member, once it was needed.
     last_position: Option<u64>,
     state: State,
@@ -55,8 +57,15 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
         let before = Members::new(of, None, transaction.start.now);
         let state = State::Read;
-        let mut editor =
-            Editor { transaction, key, before, earlier: None, last_position: None, state };
+        let mut editor = Editor {
+            transaction,
+            key,
+            before,
+            earlier: None,
+            has_begun: false,
+            last_position: None,
+            state,
+        };
         editor.read(Some(of))?;
         Ok(editor)
     }
@@ -66,6 +75,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         let now = self.transaction.start.now;
         // Release the members first, so that the transaction's copy can change in place.
         self.before.found = None;
+        self.earlier = None;
+        self.has_begun = false;
         self.transaction.charge(LOOKUP, self.key.len())?;
         let found = self.transaction.collection_lagging(self.key, lagging);
         self.transaction.earn_for(self.key, found.as_deref());
@@ -149,6 +160,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     pub(crate) fn put(&mut self, name: &[u8], value: &[u8], expires: Option<Millis>) -> Done {
         self.read_if(State::Stale)?;
         self.begin()?;
+        self.remove_remnants(name)?;
         self.reset_sums(name)?;
         self.state = State::Written;
         self.transaction.put_part(self.part(name), value, expires)
@@ -177,6 +189,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         let (known, expires) = self.before.get(name).map(|it| (it.position, it.expires)).unzip();
         let position = known.unwrap_or_else(|| self.next_position(name));
         self.begin()?;
+        self.remove_remnants(name)?;
         self.state = State::Stale;
         let of = self.before.of();
         let found = self.before.found.as_deref().filter(|_| known.is_some());
@@ -207,10 +220,21 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// expire with an earlier collection.
     fn begin(&mut self) -> Done {
         // Write a new lifetime even if the old one has ended: another island may have renewed it.
-        match self.earlier.take().filter(|earlier| earlier.lifetime().is_some()) {
-            Some(earlier) => self.transaction.put_lifetime(self.key, Some(&*earlier), None),
+        let is_first = !std::mem::replace(&mut self.has_begun, true);
+        match self.earlier.as_deref().filter(|earlier| is_first && earlier.lifetime().is_some()) {
+            Some(earlier) => self.transaction.put_lifetime(self.key, Some(earlier), None),
             None => Ok(()),
         }
+    }
+
+    /// Removes what is left of a field that has expired, so that the field begins anew.
+    fn remove_remnants(&mut self, name: &[u8]) -> Done {
+        let stored = self.before.found.as_ref().or(self.earlier.as_ref());
+        let Some(found) = stored.filter(|_| self.before.of() == CollectionType::Hash) else {
+            return Ok(());
+        };
+        let mut remnants = found.remnants(name, self.transaction.start.now).into_iter();
+        remnants.try_for_each(|(part, entry)| self.transaction.remove_part(part, entry))
     }
 
     /// Takes away the increments of a member that this node has seen.

@@ -186,6 +186,10 @@ pub trait Collection: Send + Sync {
     /// those that were reset. The sums of a counter belong to the empty name.
     fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>));
 
+    /// The records with which a field that has expired at `now` would return: an increment, or the
+    /// value below one, that was written concurrently with the expiry and outlives it.
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)>;
+
     /// The records of the members of all types.
     fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_>;
 

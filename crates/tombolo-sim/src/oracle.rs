@@ -247,7 +247,7 @@ pub struct Truth {
     pub held_up_to: BTreeMap<Incarnation, u64>,
     /// The time since which ops or complete responses have waited without a break (rule 16).
     pub waits_since: Option<u64>,
-    /// True once such a wait has reached its limit.
+    /// True from the moment that such a wait reaches its limit, until the table has caught up.
     pub has_waited_out: bool,
     /// True after the first complete sync.
     pub synced: bool,

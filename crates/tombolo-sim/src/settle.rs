@@ -1,7 +1,7 @@
 //! The end phase of a schedule: all faults are repaired, and the cluster must settle in bounded
 //! time.
 
-use crate::invariant::{check_end, is_settled};
+use crate::invariant::{check, check_end, is_settled};
 use crate::network::Channel;
 use crate::process::Process;
 use crate::sight::Sight;
@@ -86,6 +86,10 @@ impl World {
         }
         self.note_ledgers();
         self.pull_all();
+        // Check all records once more, in case a change has escaped their summary.
+        self.procs.iter_mut().for_each(|process| process.checked.clear());
+        self.dirty.extend(self.alive());
+        check(self)?;
         check_end(self)?;
         if self.config.database { self.check_database_at_end() } else { Ok(()) }
     }

@@ -72,7 +72,7 @@ impl World {
                 let key = String::from_utf8_lossy(subject.key).into_owned();
                 let item = shown.keys.get(&key);
                 let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
-                let may_stay = !is_due && (lives_on || self.may_hide(&key));
+                let may_stay = !is_due && (lives_on || self.clients.history.may_hide(&key));
                 if may_stay || streams.contains_key(&key) {
                     return;
                 }

@@ -132,7 +132,7 @@ impl World {
         let found = work.replies(answer);
         let keys = self.keys_of(work);
         // A key may hold more than the model knows: members of a type that has lost.
-        let is_murky = keys.iter().any(|key| self.may_hide(key));
+        let is_murky = keys.iter().any(|key| self.clients.history.may_hide(key));
         if found != expected && !is_murky {
             let Work { commands, .. } = work;
             let text =
@@ -171,14 +171,14 @@ impl World {
             let item = expected.keys.get(key);
             // An earlier string returns when the later one expires.
             let may_return = after > time && !self.clients.history.is_serial(key);
-            if found.keys.get(key) != item && !may_return && !self.may_hide(key) {
+            if found.keys.get(key) != item && !may_return && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} left {key} {:?}, not {item:?}", found.keys.get(key));
                 return Err(self.broken(process, "the content of one Redis", text));
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
             let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
             let is_put = matches!(effect, Effect::Put(_, member) if is_held(&member.name));
-            if is_put && !written.contains(key) && !self.may_hide(key) {
+            if is_put && !written.contains(key) && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
                 return Err(self.broken(process, "what was written stays", text));
             }
@@ -198,8 +198,9 @@ impl World {
         // The node's own evictions may have come since.
         knew.resize(number, Known::Wholly);
         // A sum holds the earlier increments of its writer, whether they have arrived or not.
-        for replaced in self.commits_replaced_by(dots) {
-            knew[replaced] = knew[replaced].max(Known::Partly);
+        let replaced = self.commits_replaced_by(dots);
+        for earlier in &replaced {
+            knew[*earlier] = knew[*earlier].max(Known::Partly);
         }
         let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
         let last = stamp(dots.last());
@@ -208,6 +209,7 @@ impl World {
             latest: self.clients.latest,
             stamps: stamp(dots.first()).0..=last.0,
             knew,
+            replaced,
         };
         self.clients.history.record(commit, model);
         self.clients.by_dot.extend(dots.iter().map(|dot| (*dot, number)));
@@ -297,7 +299,7 @@ impl World {
             _ => 0,
         };
         let bytes: usize = model.effects.iter().map(|(_, effect)| RECORD + size(effect)).sum();
-        let is_murky = self.keys_of(work).iter().any(|key| self.may_hide(key));
+        let is_murky = self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
         let limit = self.config.tables[0].max_memory.map(|limit| limit as usize);
         before.pressure > Pressure::None
             || limit.is_some_and(|limit| is_murky || before.bytes + 2 * bytes > limit)
@@ -354,7 +356,7 @@ impl World {
         let grows = |(_, effect): &(String, Effect)| {
             matches!(effect, Effect::Put(..) | Effect::Add(..) | Effect::Renew(..))
         };
-        let is_murky = self.keys_of(work).iter().any(|key| self.may_hide(key));
+        let is_murky = self.keys_of(work).iter().any(|key| self.clients.history.may_hide(key));
         if (is_murky || model.effects.iter().any(grows)) && self.is_short(work, before, model) {
             return Ok(());
         }

@@ -57,11 +57,6 @@ impl World {
         self.clients.writes.iter().map(known).collect()
     }
 
-    /// Tests if a key may hold members that readers do not see, and that a write may uncover.
-    pub(super) fn may_hide(&self, key: &str) -> bool {
-        self.clients.history.may_hide(key, self.clients.latest)
-    }
-
     pub(super) fn observer(&self, process: usize, time: u64) -> Observer {
         Observer {
             knows: self.knowledge(process),

@@ -1,5 +1,5 @@
-//! Rule 8: siblings that are all outcomes are not resolved again. So an outcome replaces or keeps at
-//! least one value that is not an outcome, and two leaders that disagree cannot loop.
+//! Rule 8: siblings that are all outcomes are not resolved again. So an outcome replaces or keeps
+//! at least one value that is not an outcome, and two leaders that disagree cannot loop.
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
@@ -7,7 +7,9 @@ use crate::oracle::{Cause, Op};
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let is_outcome = |op: &Op| op.cause == Cause::Resolution;
     let mut replaced = op.replaces.iter().filter_map(|dot| view.log.find(*dot));
-    let mut kept = view.entries.iter().filter(|(key, it)| *key == op.key && it.value.is_some());
+    let now = view.process.node.tables().wall();
+    let mut kept =
+        view.entries.iter().filter(|(key, it)| *key == op.key && it.as_ref().is_visible(now));
     let keeps_a_write = op.value.is_none() && kept.any(|(_, entry)| !entry.mark.outcome);
     if is_outcome(op) && !keeps_a_write && replaced.all(|op| op.mark.outcome) {
         let text = format!("{:?} takes the place of outcomes alone: {:?}", op.dot, op.replaces);

@@ -52,8 +52,10 @@ pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let waits = me.look(table, |t| {
         t.waiting_ops().next().is_some() || t.contacts().any(|(peer, _)| t.is_finishing(peer))
     });
+    let is_catching_up = me.look(table, |t| t.is_catching_up()) == Some(true);
     let truth = me.truth.entry(table).or_default();
     let since = truth.waits_since.unwrap_or(world.now);
+    truth.has_waited_out &= is_catching_up;
     truth.has_waited_out |= world.now - since >= SYNC_INTERVAL / 4;
     truth.waits_since = (waits == Some(true)).then_some(since);
 }

@@ -4,6 +4,7 @@
 //! just alive or dead: a node must show it, must not show it, or may do either.
 
 use super::content::{Effect, Item, Member, Type};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 /// The share of a transaction's writes that a process has taken in.
@@ -25,6 +26,8 @@ pub(crate) struct Commit {
     pub(crate) stamps: RangeInclusive<u64>,
     /// The writer's knowledge of each earlier transaction.
     pub(crate) knew: Vec<Known>,
+    /// The transactions with a record that this one has replaced, directly or through others.
+    pub(crate) replaced: BTreeSet<usize>,
 }
 
 /// A member's value, or an increment of it.
@@ -106,6 +109,18 @@ pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Known {
 }
 
 impl Fact {
+    /// Tests if a removal has reached the fact on a process that `knows` these transactions.
+    fn is_removed_for(&self, commits: &[Commit], knows: &[Known]) -> bool {
+        let Some(by) = self.removed_by else { return false };
+        // A concurrent renewal may bring the value back for a while, or for good.
+        let saw = |write: &usize| knew(commits, by, *write) == Known::Wholly;
+        // A removal names the last version of a record (rule 3). An earlier version stays until
+        // the writes between them have arrived.
+        let between = self.renewed_by.iter().chain(&self.summed_by).filter(|it| saw(it));
+        between.chain([&by]).all(|it| knows[*it] == Known::Wholly)
+            && self.renewed_by.iter().all(saw)
+    }
+
     /// Tests if the fact ends with the expiry of its key. A string has an expiry of its own.
     fn is_part(&self) -> bool {
         self.of != Type::String || matches!(self.what, What::Increment(_))
@@ -146,7 +161,10 @@ impl Facts {
                     let earlier = &mut self.all[at];
                     if matches!(earlier.what, What::Increment(_)) {
                         earlier.stored_at = earlier.stored_at.max(*commits[by].times.end());
-                        earlier.summed_by.extend(earlier.removed_by.is_none().then_some(by));
+                        let is_summed = commits[by].replaced.contains(&earlier.by);
+                        earlier
+                            .summed_by
+                            .extend((is_summed && earlier.removed_by.is_none()).then_some(by));
                     }
                 }
                 self.all.push(fact(of, name, What::Increment(amount), expires));
@@ -166,7 +184,8 @@ impl Facts {
                 for at in 0..self.all.len() {
                     let fact = &self.all[at];
                     let is_known = knew(commits, by, fact.by) > Known::No;
-                    self.all[at].may_be_removed |= is_known && self.is_hidden(commits, fact);
+                    self.all[at].may_be_removed |=
+                        is_known && (fact.is_hidden_by_gap || self.is_hidden(commits, fact));
                 }
             }
         }
@@ -282,51 +301,41 @@ impl Facts {
 
     /// Records that a writer which `knows` these transactions lacks the transaction `gap`. That may
     /// have deleted the key before it got another type.
-    pub(super) fn note_gap(&mut self, knows: &[Known], gap: usize) {
+    pub(super) fn note_gap(&mut self, commits: &[Commit], knows: &[Known], gap: usize) {
         for at in 0..self.all.len() {
             let fact = &self.all[at];
             let hides = |other: &Fact| {
                 let (older, newer) = if fact.by < other.by { (fact, other) } else { (other, fact) };
                 other.of < fact.of
                     && (older.by..=newer.by).contains(&gap)
+                    && !older.is_removed_for(commits, knows)
                     && knows[older.by].min(knows[newer.by]) > Known::No
             };
             self.all[at].is_hidden_by_gap |= self.all.iter().any(hides);
         }
     }
 
-    /// Tests if the fact may have stood beside one of a type that comes first.
+    /// Tests if concurrent writes have put the fact beside one of a type that comes first.
     fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
         let meets = |other: &Fact| {
             are_concurrent(commits, fact.by, other.by)
                 || self.is_renewed_beside(commits, fact, other)
                 || self.is_renewed_beside(commits, other, fact)
         };
-        fact.is_hidden_by_gap || self.all.iter().any(|other| other.of < fact.of && meets(other))
+        self.all.iter().any(|other| other.of < fact.of && meets(other))
     }
 
-    /// Tests if one node may have renewed the fact `old`, while another let it expire and wrote
-    /// `new`.
+    /// Tests if one node may have renewed the fact `old`, while another wrote `new` after its end.
     fn is_renewed_beside(&self, commits: &[Commit], old: &Fact, new: &Fact) -> bool {
-        let of_key = self.expiries.iter().filter(|_| old.is_part()).map(|expiry| expiry.by);
-        let mut renewals = old.renewed_by.iter().copied().chain(of_key);
-        old.by < new.by
-            && renewals.any(|by| old.by < by && are_concurrent(commits, by, new.by))
-            && self.may_expire(commits, old, commits[new.by].latest)
-    }
-
-    /// Tests if the expiry of a field may hide a concurrent write of it, where one of the two is an
-    /// increment. The next write of the field shows the hidden one again.
-    pub(super) fn may_hide_field(&self, commits: &[Commit], latest: u64) -> bool {
-        let fields = || self.all.iter().filter(|it| it.of == Type::Hash && it.removed_by.is_none());
-        let is_sum = |fact: &Fact| matches!(fact.what, What::Increment(_));
-        fields().filter(|it| it.expires.is_some_and(|at| at <= latest)).any(|expired| {
-            let writes = || expired.renewed_by.iter().chain([&expired.by]);
-            fields().any(|other| {
-                (other.name == expired.name && (is_sum(other) || is_sum(expired)))
-                    && writes().any(|by| are_concurrent(commits, *by, other.by))
-            })
-        })
+        let is_beside = |by: &usize| old.by < *by && are_concurrent(commits, *by, new.by);
+        let extends = |it: &Expiry| {
+            is_beside(&it.by) && it.deadline.is_none_or(|at| at > commits[new.by].time())
+        };
+        let is_extended = || {
+            (old.is_part() && self.expiries.iter().any(extends))
+                && self.may_expire(commits, old, commits[new.by].latest)
+        };
+        old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
     }
 
     /// Tests if a concurrent value of the fact's member may be the later one.
@@ -340,9 +349,9 @@ impl Facts {
         })
     }
 
-    /// Tests if concurrent transactions gave the key several types.
+    /// Tests if concurrent transactions, or a gap, gave the key several types.
     pub(super) fn has_several_types(&self, commits: &[Commit]) -> bool {
-        self.all.iter().any(|fact| self.is_hidden(commits, fact))
+        self.all.iter().any(|fact| fact.is_hidden_by_gap || self.is_hidden(commits, fact))
     }
 
     /// Tests if the fact is one of several concurrent writes of a field, one of which has expired.
@@ -357,16 +366,7 @@ impl Facts {
 
     pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact) -> Verdict {
         let commits = reader.commits;
-        let removes = |by: usize| {
-            // A concurrent renewal may bring the value back for a while, or for good.
-            let saw = |renewal: &usize| knew(commits, by, *renewal) == Known::Wholly;
-            // A removal names the last version of a record (rule 3). An earlier version stays
-            // until the writes between them have arrived.
-            let between = fact.renewed_by.iter().chain(&fact.summed_by).filter(|it| saw(it));
-            let has_all = between.chain([&by]).all(|it| reader.knows[*it] == Known::Wholly);
-            has_all && fact.renewed_by.iter().all(saw)
-        };
-        if fact.removed_by.is_some_and(removes) {
+        if fact.is_removed_for(commits, reader.knows) {
             return Verdict::Removed;
         }
         if self.is_field_in_doubt(fact, reader.latest) {

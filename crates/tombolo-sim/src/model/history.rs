@@ -89,7 +89,7 @@ impl History {
     pub(crate) fn note_gaps(&mut self, key: &str, knows: &[Known]) {
         let Some(Key { states, facts, .. }) = self.keys.get_mut(key) else { return };
         let lacked = states.iter().map(|(by, _)| *by).filter(|by| knows[*by] != Known::Wholly);
-        lacked.for_each(|gap| facts.note_gap(knows, gap));
+        lacked.for_each(|gap| facts.note_gap(&self.commits, knows, gap));
     }
 
     /// Ends all checks of a key.
@@ -123,12 +123,10 @@ impl History {
     }
 
     /// Tests if a key may hold members that readers do not see, and that a write may uncover.
-    pub(crate) fn may_hide(&self, key: &str, latest: u64) -> bool {
-        self.keys.get(key).is_some_and(|key| {
-            key.is_open
-                || key.facts.has_several_types(&self.commits)
-                || key.facts.may_hide_field(&self.commits, latest)
-        })
+    pub(crate) fn may_hide(&self, key: &str) -> bool {
+        self.keys
+            .get(key)
+            .is_some_and(|key| key.is_open || key.facts.has_several_types(&self.commits))
     }
 
     /// Checks the content that a process shows.

@@ -158,19 +158,21 @@ fn a_renewed_string_hides_the_collection_that_followed_its_expiry_on_the_other_s
 }
 
 #[test]
-fn an_increment_outlasts_a_concurrent_value_of_its_field_that_expires() {
-    let story = format!(
-        "{SPLIT}
-         send 0 HINCRBY k0 a 1
-         pass 5
-         send 1 HSET k0 a 16 b 16 ; HPEXPIREAT k0 +20 FIELDS 1 a
-         heal 0 1 \n link 0 1 \n rest
-         pass 25
-         send 0 HINCRBY k0 a 2
-         wait 100
-         read 1 HGET k0 a = 3"
-    );
-    in_a_database("eventual", &story);
+fn an_expired_field_begins_anew_although_it_has_met_a_concurrent_increment() {
+    for (others, write) in [("", "HSET"), ("", "HINCRBY"), ("b 16", "HINCRBY")] {
+        let story = format!(
+            "{SPLIT}
+             send 0 HINCRBY k0 a 1
+             pass 5
+             send 1 HSET k0 a 16 {others} ; HPEXPIREAT k0 +20 FIELDS 1 a
+             heal 0 1 \n link 0 1 \n rest
+             pass 25
+             send 0 {write} k0 a 2
+             wait 100
+             read 1 HGET k0 a = 2"
+        );
+        in_a_database("eventual", &story);
+    }
 }
 
 #[test]

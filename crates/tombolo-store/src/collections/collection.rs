@@ -266,6 +266,14 @@ impl data::Collection for Collection {
         self.members()?.set_value(name)
     }
 
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)> {
+        let Some(spread) = self.spread() else { return Vec::new() };
+        let all = spread.shown().iter().chain(spread.dropped.as_deref());
+        let records =
+            all.filter_map(|members| members.summed(name)).flat_map(|it| it.remnants(now));
+        records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry()))).collect()
+    }
+
     fn has_sums(&self) -> bool {
         self.members().is_some_and(Members::has_sums)
     }

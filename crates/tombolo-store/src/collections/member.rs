@@ -283,8 +283,7 @@ impl Members {
             sums.sort_by_key(|(_, entry)| entry.original());
             sums.into_iter().for_each(|(name, entry)| see(name, entry));
         } else if !self.summed.is_empty() {
-            let summed = self.summed.find((order_of_name(self.of, name), name));
-            let sums = summed.into_iter().flat_map(Summed::live_sums);
+            let sums = self.summed(name).into_iter().flat_map(Summed::live_sums);
             sums.for_each(|sum| see(name_of(sum), sum.entry()));
         }
     }
@@ -310,10 +309,15 @@ impl Members {
 
     /// The last value that a member was set to, without its increments.
     pub fn set_value(&self, name: &[u8]) -> Option<&[u8]> {
-        match self.summed.find((order_of_name(self.of, name), name)) {
+        match self.summed(name) {
             Some(summed) => summed.base_value(self.of),
             None => self.get(name).map(Member::value),
         }
+    }
+
+    /// The records of the member `name`, if it has increments.
+    pub(super) fn summed(&self, name: &[u8]) -> Option<&Summed> {
+        (!self.summed.is_empty()).then(|| self.summed.find((order_of_name(self.of, name), name)))?
     }
 
     /// Replaces the record called `name` with `record`.
@@ -382,7 +386,7 @@ impl Members {
         let is_whole = |record: &&Record| {
             self.summed.is_empty() || {
                 let name = PartKey::parse(record.key()).map_or(&[][..], |part| part.name);
-                self.summed.find((order_of_name(self.of, name), name)).is_none()
+                self.summed(name).is_none()
             }
         };
         let parts = self.summed.iter().flat_map(|summed| summed.base.iter().chain(&summed.sums));

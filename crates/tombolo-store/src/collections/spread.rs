@@ -33,6 +33,8 @@ pub(super) struct Spread {
     /// The members of earlier collections that expired. They return if it turns out that another
     /// island renewed the collection in time.
     hidden: Vec<Members>,
+    /// In a reader's copy, a hash with increments whose fields have all expired.
+    pub(super) dropped: Option<Box<Members>>,
     /// Sums whose increments are all cancelled by a reset. Readers do not see them.
     resets: Ranked<Listed>,
     /// The writers of the records in the table.
@@ -61,6 +63,7 @@ impl Spread {
             newest: Millis(0),
             shown: Vec::new(),
             hidden: Vec::new(),
+            dropped: None,
             resets: Ranked::default(),
             tally: Tally::default(),
             markers: None,
@@ -85,9 +88,10 @@ impl Spread {
         !self.has_string && !self.shown.is_empty()
     }
 
-    /// Forgets the fields of a hash. For a reader's copy only.
+    /// Sets the fields of a hash aside. For a reader's copy only.
     pub(super) fn drop_hash(&mut self) {
-        self.shown.retain(|members| members.of() != CollectionType::Hash);
+        let mut hash = self.shown.extract_if(.., |members| members.of() == CollectionType::Hash);
+        self.dropped = hash.next().filter(Members::has_sums).map(Box::new);
     }
 
     /// The records of the members that are not hidden.
@@ -171,6 +175,10 @@ impl Spread {
             self.lifetime = lifetimes.max();
             return;
         };
+        // A transaction has replaced the record, so it is no remnant any more.
+        if let Some(dropped) = self.dropped.as_mut().filter(|dropped| dropped.of() == of) {
+            dropped.set(role, name, None);
+        }
         let is_sum = role.is_sum();
         let values = events.iter().filter(|event| {
             let entry = event.entry();

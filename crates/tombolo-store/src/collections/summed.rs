@@ -2,7 +2,7 @@
 
 use super::ranked::Item;
 use crate::record::Record;
-use tombolo_core::EntryRef;
+use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{CollectionType, PartKey, SUM_NAME, Sum, Total};
 
 /// The records that make up one member: the value that was set, and the increments.
@@ -58,6 +58,13 @@ impl Summed {
             };
             entry.expires.is_none() || self.newest().is_none_or(outlives)
         }
+    }
+
+    /// The records that have not expired at `now`, if the member has.
+    pub(super) fn remnants(&self, now: Millis) -> impl Iterator<Item = &Record> {
+        let is_visible = move |record: &Record| record.entry().is_visible(now);
+        let has_expired = !self.newest().is_some_and(is_visible);
+        self.sums.iter().chain(&self.base).filter(move |record| has_expired && is_visible(record))
     }
 
     /// The sums that count.

@@ -337,4 +337,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "summed::total_of(sum).is_some()",
         wrong: "true",
     },
+    Mutant {
+        name: "data: an expired field returns with its remnants",
+        seeds: 0,
+        file: "editor.rs",
+        right: "self.before.of() == CollectionType::Hash",
+        wrong: "false",
+    },
 ];
