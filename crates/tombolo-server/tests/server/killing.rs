@@ -120,3 +120,28 @@ fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() 
     let servers = strict_trio(dir.path(), Settings::default());
     only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
 }
+
+#[test]
+fn a_long_call_through_a_relay_does_not_run_again_for_each_attempt() {
+    let [leader, _relay, far] = &trio();
+    leader.node.admin().cut("n3").unwrap();
+    far.node.admin().cut("n1").unwrap();
+    until("the link is gone", || far.node.status().links.len() == 1);
+    until("requests are relayed", || far.connect().call("incr n").is_number());
+    let (begins, runs) = mpsc::channel();
+    leader.node.set_procedure("slow", move |at, _| {
+        let _ = begins.send(());
+        // The asker repeats its request after one second, and again after three.
+        for _ in 0..36 {
+            thread::sleep(Duration::from_millis(50));
+            at.meter().unwrap().check(0);
+        }
+        Vec::new()
+    });
+    let table = far.node.raw_table("default").unwrap();
+    let call = Call { procedure: "slow", long: true, ..Call::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(table.call(call, Ack::Local, Duration::from_secs(30))).unwrap();
+    // An attempt may cross the reply.
+    assert!(runs.try_iter().count() <= 2);
+}

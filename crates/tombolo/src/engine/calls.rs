@@ -45,7 +45,18 @@ impl Engine {
         let mut job = first;
         loop {
             let Job { asker, ref request, .. } = *job;
-            let served = self.execute(table, request, Some(&job), Call::decode(&request.call));
+            let call = Call::decode(&request.call);
+            let is_long = call.as_ref().is_some_and(|call| call.is_long);
+            let served = self.execute(table, request, Some(&job), call);
+            // A relayed request is repeated while it runs, and only a write is remembered. Without
+            // a write, the asker heeds only the reply to its latest attempt.
+            if is_long
+                && let Served::Reply(reply @ (Reply::Done(_) | Reply::Refused(_))) = &served
+                && let Some(latest) = table.queue.take_repeats(&job)
+            {
+                let served = Served::Reply(reply.clone());
+                self.answer_served(table, latest.asker, &latest.request, served);
+            }
             // The next job is taken first, so that the asker's next request finds an empty queue.
             let next = table.queue.after(&job);
             self.answer_served(table, asker, request, served);

@@ -75,6 +75,21 @@ impl Queue {
         self.jobs.lock().retain(|job| std::mem::take(&mut is_running) || job.request.id != id);
     }
 
+    /// Drops the waiting attempts that ask the same as the running job, and returns the latest.
+    pub(crate) fn take_repeats(&self, running: &Arc<Job>) -> Option<Arc<Job>> {
+        let asks = |job: &Job| (job.request.id, job.request.is_recall);
+        let mut repeats = Vec::new();
+        let mut jobs = self.jobs.lock();
+        if !running.is_abandoned() {
+            jobs.retain(|job| {
+                let is_repeat = asks(job) == asks(running) && !Arc::ptr_eq(job, running);
+                repeats.extend(is_repeat.then(|| Arc::clone(job)));
+                !is_repeat
+            });
+        }
+        repeats.into_iter().max_by_key(|job| job.request.attempt)
+    }
+
     /// Ends a job, and returns the next one. With `None` the thread's work is over.
     pub(crate) fn after(&self, done: &Arc<Job>) -> Option<Arc<Job>> {
         let mut jobs = self.jobs.lock();
