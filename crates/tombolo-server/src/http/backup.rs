@@ -33,6 +33,7 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     let place = state.backups.take()?;
     let backup = state.node.backup(query.table.as_deref()).await;
     let backup = backup.map_err(backup_error)?;
+    let loan = Arc::clone(&state.backup_loan).try_acquire_owned();
     let (sender, body) = stream(&caller.budget);
     // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
     // always-ready task would delay all clients. The thread ends with the connection, because the
@@ -40,6 +41,7 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     tokio::task::spawn_blocking(move || {
         // Move the permit into the thread, so that it is held until the backup ends.
         let _place = place;
+        caller.budget.set_borrowed(loan.is_ok());
         for piece in backup {
             advance();
             let piece = piece.inspect_err(|error| tracing::warn!("{error}"));
@@ -48,9 +50,11 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
                 Err(_) => Err(io::ErrorKind::PermissionDenied.into()),
             };
             if !Handle::current().block_on(sender.send(piece)) {
-                return;
+                break;
             }
         }
+        caller.budget.set_borrowed(false);
+        drop(loan);
     });
     let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
     Ok((kind, body).into_response())

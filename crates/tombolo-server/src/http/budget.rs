@@ -36,14 +36,35 @@ pub(super) struct OverBudget;
 
 /// The account of a connection, which ends if the account is closed.
 pub(super) struct Budget {
+    books: Mutex<Books>,
+}
+
+struct Books {
     account: Account,
     /// Bytes of the buffers and of all shares.
-    total: Mutex<usize>,
+    total: usize,
+    is_borrowed: bool,
+}
+
+impl Books {
+    /// Tells the account the total.
+    fn settle(&mut self) {
+        self.account.set_borrowed(if self.is_borrowed { self.total } else { 0 });
+        // An account that is closed has ended its connection.
+        let _ = self.account.hold(self.total);
+    }
 }
 
 impl Budget {
     pub(super) fn new(account: Account) -> Arc<Budget> {
-        Arc::new(Budget { account, total: Mutex::new(BUFFER) })
+        Arc::new(Budget { books: Mutex::new(Books { account, total: BUFFER, is_borrowed: false }) })
+    }
+
+    /// Says whether the connection's memory is borrowed beyond the node's limit, and not charged.
+    pub(super) fn set_borrowed(&self, is_borrowed: bool) {
+        let mut books = lock(&self.books);
+        books.is_borrowed = is_borrowed;
+        books.settle();
     }
 
     /// Charges `bytes` bytes until the share is dropped.
@@ -63,11 +84,10 @@ pub(super) struct Share {
 impl Share {
     /// Sets the size of the share, for memory that is taken already.
     pub(super) fn hold(&mut self, bytes: usize) {
-        let mut total = lock(&self.budget.total);
-        *total = *total - self.bytes + bytes;
+        let mut books = lock(&self.budget.books);
+        books.total = books.total - self.bytes + bytes;
         self.bytes = bytes;
-        // An account that is closed has ended its connection.
-        let _ = self.budget.account.hold(*total);
+        books.settle();
     }
 
     /// Adds the memory that it takes to show `texts` in JSON.
@@ -91,10 +111,10 @@ impl Share {
     }
 
     fn grow(&mut self, more: usize) -> Result<(), OverBudget> {
-        let mut total = lock(&self.budget.total);
+        let Books { account, total, .. } = &mut *lock(&self.budget.books);
         // Near the limit, asking the account is too slow to do it for each short text.
         let is_due = (*total + more) / BUFFER > *total / BUFFER;
-        if is_due && !self.budget.account.try_hold(*total + more) {
+        if is_due && !account.try_hold(*total + more) {
             return Err(OverBudget);
         }
         *total += more;

@@ -25,6 +25,9 @@ pub(super) struct ApiState {
     /// Backups. If a client stops reading, its backup keeps the latest chunks in memory until the
     /// connection closes.
     pub(super) backups: Places,
+    /// Lets one backup at a time borrow its memory. The budget of a full node may be smaller than
+    /// one of its values.
+    pub(super) backup_loan: Arc<Semaphore>,
     /// Restores. Each keeps the incoming record in memory.
     pub(super) restores: Places,
     /// Clients of the live status. Each costs one status computation per second.
@@ -45,6 +48,7 @@ impl ApiState {
             walk: Arc::new(Semaphore::new(1)),
             searches: Arc::new(Semaphore::new(2)),
             backups: Places::new(8, "backups are being made: try again when one has ended"),
+            backup_loan: Arc::new(Semaphore::new(1)),
             restores: Places::new(2, "restores are arriving: try again when one has ended"),
             viewers: Places::new(32, "clients follow the status already: close one"),
             watches: Places::new(64, "clients watch tables already: close one"),

@@ -157,6 +157,9 @@ fn streams_that_nobody_reads_count_for_the_budget() {
     rand::fill(&mut value[..]);
     admin.command(&[b"set", b"k", &value.repeat(12)]);
     admin.expect("+OK\r\n");
+    // One backup borrows its memory.
+    let mut first = open(&server, "GET /api/v1/backup");
+    first.stream.read_exact(&mut vec![0; 100_000]).unwrap();
     let is_held = || server.node.memory().clients > 10 << 20;
     for request in ["GET /api/v1/watch?table=default", "GET /api/v1/backup"] {
         until("the memory is given back", || !is_held());
@@ -164,4 +167,18 @@ fn streams_that_nobody_reads_count_for_the_budget() {
         client.stream.read_exact(&mut vec![0; 100_000]).unwrap();
         assert!(is_held(), "{request}");
     }
+}
+
+#[test]
+fn a_full_node_is_backed_up_with_a_value_that_is_larger_than_the_budget() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
+    let mut value = vec![0_u8; 1 << 20];
+    rand::fill(&mut value[..]);
+    admin.command(&[b"set", b"k", &value.repeat(12)]);
+    admin.expect("+OK\r\n");
+    admin.ask("config set maxmemory 1", "+OK|");
+    let mut backup = Vec::new();
+    open(&server, "GET /api/v1/backup").stream.read_to_end(&mut backup).unwrap();
+    assert!(backup.len() > 12 << 20);
 }
