@@ -28,6 +28,11 @@ pub(super) enum Danger {
     )]
     Sentinels,
     #[error(
+        "Sentinels may watch the source, and must be stopped before CLIENT PAUSE. Give the import's \
+         user the right +pubsub|numsub, so that it can tell them from other subscribers: {0}"
+    )]
+    UnknownSubscribers(String),
+    #[error(
         "the source is not the primary, but a replica of {0}. A pause of the source does not hold \
          the writes. Make it the primary, or import {0}"
     )]
@@ -52,16 +57,8 @@ pub(super) struct FailoverWatch {
 
 impl FailoverWatch {
     /// Returns after the first look, so that its warning comes before anything is written.
-    pub(super) fn start(mut source: Source) -> FailoverWatch {
-        let refusal = source.call(&COUNT_SENTINELS).err();
-        if let Some(error) = &refusal {
-            say(format!(
-                "warning: if Sentinels watch the source, stop them before CLIENT PAUSE. The import \
-                 cannot see them without the right +pubsub|numsub: {error}"
-            ));
-        }
-        let counts_sentinels = refusal.is_none();
-        let servers = Servers { source, counts_sentinels, replicas: BTreeSet::new() };
+    pub(super) fn start(source: Source) -> FailoverWatch {
+        let servers = Servers { source, replicas: BTreeSet::new() };
         let (questions, asked) = channel();
         let (changed, changes) = channel();
         thread::spawn(move || servers.watch(&asked, &changed));
@@ -89,8 +86,6 @@ impl FailoverWatch {
 /// The source and its replicas.
 struct Servers {
     source: Source,
-    /// False if the source refuses [`COUNT_SENTINELS`].
-    counts_sentinels: bool,
     /// Addresses of the servers that are or were replicas of the source, and may still run.
     replicas: BTreeSet<String>,
 }
@@ -128,10 +123,13 @@ impl Servers {
             return Err(Danger::Replica(primary));
         }
         self.look_at_replicas(&info)?;
-        if !self.counts_sentinels {
+        // Each Sentinel subscribes. So a source without subscribers need not allow PUBSUB.
+        let stats = self.source.call(&["INFO", "stats"]).map_err(silent)?;
+        if replies::field(&stats, "pubsub_channels") == Some("0") {
             return Ok(());
         }
-        match self.source.call(&COUNT_SENTINELS).map_err(silent)?.elements() {
+        let unknown = |error: anyhow::Error| Danger::UnknownSubscribers(error.to_string());
+        match self.source.call(&COUNT_SENTINELS).map_err(unknown)?.elements() {
             [_, Reply::Integer(0)] => Ok(()),
             _ => Err(Danger::Sentinels),
         }

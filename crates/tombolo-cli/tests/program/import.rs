@@ -373,8 +373,11 @@ fn an_import_is_not_done_while_clients_may_write_to_another_server() {
     let begin = |source: &Redis| follow(&source.url(), &node.resp(), &["--flush"]);
     let is_refused = |import, why| assert!(finish(import, 1).contains(why), "{why}");
 
+    redis.run("ACL SETUSER blind on >pw ~* +@all -pubsub");
+    let blind = follow(&format!("redis://blind:pw@{}", redis.address), &node.resp(), &[]);
     let watched = begin(&redis);
     let sentinel = redis.sentinel();
+    is_refused(blind, "Sentinels may watch the source");
     is_refused(watched, "Sentinels watch the source");
     assert!(import(&sentinel.url(), &node, &[], 2).contains("is a Sentinel"));
     drop(sentinel);
