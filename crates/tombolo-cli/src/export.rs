@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, ReadError, Reader};
+use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader};
 
 use crate::backup::write_whole;
 use crate::client::{Client, NodeAddress};
@@ -19,13 +19,17 @@ use crate::text::{bytes, grouped};
 /// Longest wait for the node. It counts the members of a collection before it sends the first.
 const PATIENCE: Duration = Duration::from_secs(120);
 
+const NAME_IT: &str = "No file with that starts every Redis and every Valkey. Name your server, as in \
+                       --for redis-8.0 or --for valkey-9.1";
+
 /// Options of `tombolo export`.
 #[derive(Args, Clone, Debug)]
 pub struct ExportArgs {
     /// File to write. An existing file is replaced once the export is complete.
     pub file: PathBuf,
     /// The server that is to load the file, such as redis-7.0, valkey-9.1 or keydb. A name without
-    /// a version stands for the newest [default: the encodings of Redis 7.4].
+    /// a version stands for the newest. Without this option, the file is for Valkey and for Redis
+    /// 7.2 and later alike, and the export fails if they share no encoding for some data.
     #[arg(long = "for", value_name = "SERVER", value_parser = known_server)]
     pub server: Option<String>,
     /// The node to ask.
@@ -53,17 +57,14 @@ pub fn run(args: &ExportArgs) -> Exit {
         download(&mut client, args.server.as_deref(), out)?;
         let mut file = *out.get_ref();
         file.rewind()?;
-        summarize(file).context("the export is not kept")
+        summarize(file, args.server.is_some()).context("the export is not kept")
     })?;
     let [keys, libraries] = [keys, libraries].map(grouped);
     let file = args.file.display();
     print_line(format!("{} in {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
     left_out.iter().for_each(|note| print_line(format!("left out: {note}")));
     if args.server.is_none() {
-        print_line(
-            "the file has the encodings of Redis 7.4. Valkey and other versions may not start from \
-             it: name your server, as in --for valkey-9.1",
-        );
+        print_line("Valkey loads it, and Redis 7.2 or later. An older Redis or KeyDB needs --for");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -89,13 +90,27 @@ fn download(
     Ok(out.flush()?)
 }
 
-fn summarize(file: &File) -> Result<Summary, ReadError> {
+/// Reads the whole file. Unless it is for one server, fails at data from which some do not start.
+fn summarize(file: &File, is_for_one: bool) -> anyhow::Result<Summary> {
     let mut file = Reader::open(BufReader::with_capacity(1 << 16, file))?;
     let mut summary = Summary::default();
     while let Some(entry) = file.next_entry()? {
         match entry {
-            Entry::Key(_) => summary.keys += 1,
-            Entry::Library(_) => summary.libraries += 1,
+            Entry::Key(key) => {
+                summary.keys += 1;
+                file.items(|item| match Dialect::disputed_item(item) {
+                    Some(what) if !is_for_one => {
+                        bail!("the key {} has {what}. {NAME_IT}", key.name.escape_ascii())
+                    }
+                    _ => Ok(()),
+                })?;
+            }
+            Entry::Library(source) => {
+                summary.libraries += 1;
+                if !is_for_one && let Some(what) = Dialect::disputed_library(&source) {
+                    bail!("{what}. {NAME_IT}");
+                }
+            }
             Entry::Aux { name, value } if name == LEFT_OUT.as_bytes() => {
                 summary.left_out.push(String::from_utf8_lossy(&value).into_owned());
             }

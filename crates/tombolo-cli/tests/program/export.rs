@@ -5,9 +5,9 @@ use std::path::Path;
 use crate::common::{Node, tombolo};
 
 /// Returns the exit status and all output of an export.
-fn export(node: &Node, path: &Path, user: &str) -> (Option<i32>, String) {
+fn export(node: &Node, path: &Path, options: &[&str]) -> (Option<i32>, String) {
     let mut command = tombolo();
-    command.arg("export").arg(path).args(["--resp", &node.resp(), "--user", user]);
+    command.arg("export").arg(path).args(["--resp", &node.resp()]).args(options);
     let output = command.env("TOMBOLO_PASSWORD", "secret").output().unwrap();
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     (output.status.code(), said)
@@ -32,15 +32,42 @@ fn an_export_says_what_it_lacks_and_a_refused_one_keeps_the_earlier_file() {
         tombolo().args(["set", "c", "3", "--table", "carts", "--http", &node.http()]).output();
     assert!(set.unwrap().status.success());
 
-    let (code, said) = export(&node, &path, "mover");
+    let (code, said) = export(&node, &path, &["--user", "mover"]);
     assert_eq!(code, Some(0), "{said}");
     assert!(said.contains("keys: 2,") && said.contains("left out: table carts"), "{said}");
     let file = std::fs::read(&path).unwrap();
     assert!(file.starts_with(b"REDIS0011"));
 
-    let (code, said) = export(&node, &path, "shop");
+    let (code, said) = export(&node, &path, &["--user", "shop"]);
     assert_eq!(code, Some(1), "{said}");
     assert!(said.contains("NOPERM"), "{said}");
     assert_eq!(std::fs::read(&path).unwrap(), file);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+}
+
+#[test]
+fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("dump.rdb");
+    let node = Node::start("one", &[]);
+    node.wait_until_ready();
+    let run = |words: &[&str]| assert_eq!(node.call(words).error(), None);
+    run(&["ACL", "SETUSER", "mover", "on", ">secret", "~*", "+@all"]);
+    let library = "#!lua name=shop\nserver.register_function('one', function() return 1 end)";
+    let disputed: [(&[&str], &str); 3] = [
+        (&["HEXPIRE", "cart", "3600", "FIELDS", "1", "a"], "the key cart"),
+        (&["XADD", "log", "*", "text", &"x".repeat(16_378)], "the key log"),
+        (&["FUNCTION", "LOAD", library], "a library"),
+    ];
+    for (write, named) in disputed {
+        run(&["FLUSHALL"]);
+        run(&["HSET", "cart", "a", "1"]);
+        run(write);
+        let (code, said) = export(&node, &path, &["--user", "mover"]);
+        assert_eq!(code, Some(1), "{said}");
+        assert!(said.contains(named) && said.contains("--for") && !path.exists(), "{said}");
+        let (code, said) = export(&node, &path, &["--user", "mover", "--for", "valkey-9.1"]);
+        assert_eq!(code, Some(0), "{said}");
+        std::fs::remove_file(&path).unwrap();
+    }
 }

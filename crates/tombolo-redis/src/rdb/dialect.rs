@@ -3,6 +3,11 @@
 use std::str::FromStr;
 
 use super::format::{form, version};
+use super::item::{Item, StreamItem};
+use crate::lua::Library;
+
+/// Lengths of the strings whose size in a listpack, with its prefix, depends on `pads_sizes`.
+const PADDED: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
 
 /// The encodings that one server reads. It is parsed from a name such as `redis-7.0` or
 /// `valkey-9.1.0`. A name without a version stands for the newest.
@@ -28,6 +33,23 @@ impl Default for Dialect {
 }
 
 impl Dialect {
+    /// Describes an item for which Valkey and the releases of Redis since 7.2 share no encoding.
+    pub fn disputed_item(item: Item<'_>) -> Option<&'static str> {
+        match item {
+            Item::Field(_, _, Some(_)) => Some("a field with an expiry"),
+            Item::Stream(StreamItem::Entry { fields, .. }) => {
+                let is_padded = fields.iter().any(|text| PADDED.contains(&text.len()));
+                is_padded.then_some("a value of exactly 16,378 or 2,097,146 bytes")
+            }
+            _ => None,
+        }
+    }
+
+    /// Describes a library that only some of these servers load.
+    pub fn disputed_library(source: &[u8]) -> Option<&'static str> {
+        Library::needs_name_server(source).then_some("a library says `server` instead of `redis`")
+    }
+
     fn of_redis(release: (u16, u16)) -> Dialect {
         Dialect {
             version: match release {
