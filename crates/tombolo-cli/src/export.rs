@@ -19,8 +19,8 @@ use crate::text::{bytes, grouped};
 /// Longest wait for the node. It counts the members of a collection before it sends the first.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const NAME_IT: &str = "No file with that starts every Redis and every Valkey. Name your server, as in \
-                       --for redis-8.0 or --for valkey-9.1";
+const NAME_IT: &str = "No file with that starts every Redis and every Valkey. Name your server, \
+                       as in --for redis-8.0 or --for valkey-9.1";
 
 /// Options of `tombolo export`.
 #[derive(Args, Clone, Debug)]

@@ -28,8 +28,8 @@ pub(super) enum Danger {
     )]
     Sentinels,
     #[error(
-        "Sentinels may watch the source, and must be stopped before CLIENT PAUSE. Give the import's \
-         user the right +pubsub|numsub, so that it can tell them from other subscribers: {0}"
+        "Sentinels may watch the source, and must be stopped before CLIENT PAUSE. The import's \
+         user needs the right +pubsub|numsub to tell them from other subscribers: {0}"
     )]
     UnknownSubscribers(String),
     #[error(
