@@ -1,6 +1,6 @@
 //! The store of a table's records.
 
-use crate::clock::Dot;
+use crate::clock::{Dot, VersionVector};
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use alloc::boxed::Box;
@@ -50,6 +50,11 @@ pub trait Store {
     /// The store knows which events those are, and hides them from readers.
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
         NO_KEYS
+    }
+
+    /// For each origin, the last dot that the clear marker with this key deletes.
+    fn reach_of(&self, _marker: &[u8]) -> VersionVector {
+        VersionVector::default()
     }
 
     /// Returns true if a clear marker deletes this entry of `key`.

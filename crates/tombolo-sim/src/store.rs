@@ -2,7 +2,7 @@
 
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
-use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store};
+use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store, VersionVector};
 use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -78,6 +78,10 @@ impl Store for SimStore {
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
         self.shipped.clear_markers()
+    }
+
+    fn reach_of(&self, marker: &[u8]) -> VersionVector {
+        self.shipped.reach_of(marker)
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {

@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store};
+use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store, VersionVector};
 use tombolo_data::Arrivals;
-use tombolo_data::encoding::{PartKey, RESERVED};
+use tombolo_data::encoding::{PartKey, RESERVED, Reach};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -501,6 +501,11 @@ impl Store for ConcurrentStore {
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
         &self.cleared.markers
+    }
+
+    fn reach_of(&self, marker: &[u8]) -> VersionVector {
+        let reach = PartKey::parse(marker).map(|part| Reach::parse(part.name)).unwrap_or_default();
+        reach.dots().map(|dot| (dot.origin, dot.seq)).collect()
     }
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {

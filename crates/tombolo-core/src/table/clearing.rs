@@ -38,8 +38,12 @@ impl<S: Store> Table<S> {
             if self.responses.is_empty() { self.limits.waiting_bytes / MARKER } else { usize::MAX };
         let mut done: Vec<(Box<[u8]>, Dot)> = Vec::new();
         for (number, key) in replica.clear_markers().iter().enumerate() {
+            // A marker may arrive before its members. Until they have, only it keeps them away.
+            let has_members = || replica.origins().covers_all(&replica.store().reach_of(key));
             replica.store().entries(key, &mut |entry| {
-                if number >= may_wait || entry.dot.seq <= self.stable(entry.dot.origin) {
+                if number >= may_wait && has_members()
+                    || entry.dot.seq <= self.stable(entry.dot.origin)
+                {
                     done.push((key.clone(), entry.dot));
                 }
             });

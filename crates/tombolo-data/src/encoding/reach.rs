@@ -47,7 +47,7 @@ impl Reach {
     }
 
     /// The last dot of each origin that the reach covers.
-    pub(crate) fn dots(&self) -> impl Iterator<Item = Dot> {
+    pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.0.iter().map(|it| Dot { origin: it.origin, seq: it.seq })
     }
 

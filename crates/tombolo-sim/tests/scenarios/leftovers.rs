@@ -89,3 +89,19 @@ fn tombstones_beyond_their_memory_do_not_wait_for_a_member_that_is_away() {
          expect 2 b -",
     );
 }
+
+#[test]
+fn a_clear_marker_beyond_the_budget_stays_until_its_members_have_arrived() {
+    let large = "b".repeat(3_000);
+    let story = format!(
+        "leftovers 0 \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         hold 0 2 ops 30
+         send 0 SADD k0 a {large} \n rest
+         send 1 DEL k0
+         wait 50
+         read 2 EXISTS k0 = 0
+         whole"
+    );
+    scenario(3, &story);
+}

@@ -344,4 +344,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "self.before.of() == CollectionType::Hash",
         wrong: "false",
     },
+    Mutant {
+        name: "15: a marker goes before its members have come",
+        seeds: 0,
+        file: "table/clearing.rs",
+        right: " && has_members()",
+        wrong: "",
+    },
 ];
