@@ -24,7 +24,7 @@ impl Treasure {
     pub(crate) async fn hide(node: &Node) -> Treasure {
         let declaration = Declaration::database(Consistency::Eventual);
         let table = node.raw_table_with(DEFAULT_TABLE, declaration).await.unwrap();
-        table.put(Treasure::KEY, Treasure::VALUE, None).unwrap();
+        table.insert(Treasure::KEY, Treasure::VALUE, None).unwrap();
         Treasure(table)
     }
 
