@@ -308,8 +308,10 @@ impl StreamMut<'_, '_> {
         // A floor would also cover the entries of another island, which this one has not seen.
         let floor = if after > self.head.last { after } else { StreamId::MIN };
         // Two islands that each create a stream with its group should not repeat each other's work.
+        // But a mark also passes the entries below its floor, so it counts for no other floor.
         let generation = match self.len == 0 && !self.has_holes {
-            true => Generation::default(),
+            true if floor == StreamId::MIN => Generation::default(),
+            true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
             false => self.editor.transaction.new_name(),
         };
         self.put(&Section::Groups.name(group), &Definition { floor, generation, progress })?;

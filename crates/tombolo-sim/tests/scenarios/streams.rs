@@ -67,6 +67,15 @@ fn two_islands_that_create_one_stream_do_not_repeat_their_deliveries() {
 }
 
 #[test]
+fn a_group_that_is_moved_back_delivers_what_the_other_island_has_skipped() {
+    on_two_nodes(&format!(
+        "send 0 XGROUP SETID k0 g 5-1 \n rest \n {SPLIT}
+         send 0 XGROUP SETID k0 g 0
+         send 1 XADD k0 1-1 v a ; XADD k0 9-1 v b ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
+    ));
+}
+
+#[test]
 fn a_lower_last_id_skips_no_entry_of_the_other_island() {
     on_two_nodes(&format!(
         "{SPLIT}

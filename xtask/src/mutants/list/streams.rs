@@ -96,6 +96,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true",
     },
     Mutant {
+        name: "stream: the marks of a group with another floor count",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "true if floor == StreamId::MIN =>",
+        wrong: "true if true =>",
+    },
+    Mutant {
         name: "stream: a lower last id takes the groups back",
         seeds: 0,
         file: "stream/change.rs",
