@@ -232,13 +232,9 @@ impl<T: Tables> Holding<'_, T> {
         self.cx.catalog.fragments(id).iter().for_each(|id| self.release(peer, *id));
     }
 
-    /// Returns true if any fragment of the table is being filled. No filling takes place between
-    /// two nodes that both have not joined.
+    /// Returns true if any fragment of the table is being filled.
     fn is_filling(&self, id: TableId) -> bool {
-        self.cx.catalog[id].fragments.iter().any(|id| {
-            self.replication.is_filling(self.cx, *id)
-                && self.replication[*id].peers().any(|peer| self.cx.feeds(peer))
-        })
+        self.cx.catalog[id].fragments.iter().any(|id| self.replication.is_filling(self.cx, *id))
     }
 
     /// The `seen` that `peer` has reported last.

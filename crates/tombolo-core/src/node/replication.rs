@@ -275,9 +275,10 @@ impl Replication {
         self[id].filling.has_synced() || cx.catalog[id].writable
     }
 
-    /// Returns true if the table has peers, but has neither completed a sync nor opened yet.
+    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. No
+    /// filling takes place between two nodes that both have not joined.
     pub(super) fn is_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        !self.is_past_filling(cx, id) && self[id].has_peers()
+        !self.is_past_filling(cx, id) && self[id].peers().any(|peer| cx.feeds(peer))
     }
 
     /// Returns true if the filling of a table has not even begun.

@@ -261,3 +261,21 @@ fn an_islands_word_is_newer_than_what_it_overrules() {
          whole",
     );
 }
+
+/// Regression: each new node took the other for its source, and so never reported to the cluster.
+#[test]
+fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_holds() {
+    scenario(
+        3,
+        "declare policy=newest merge=hold
+         start 0 \n wait 60 \n put 0 a one \n wait 60
+         declare policy=newest
+         start 1 2 \n link 1 2 \n rest
+         link 0 1 \n link 0 2
+         deliver 1 0 messages 9 \n deliver 2 0 messages 9
+         deliver 0 1 control 9 \n deliver 0 2 control 9
+         wait 300
+         expect 1 a one \n expect 2 a one
+         whole",
+    );
+}

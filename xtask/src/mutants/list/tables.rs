@@ -314,4 +314,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "reading.ahead = self.ahead;",
         wrong: "",
     },
+    Mutant {
+        name: "1: a peer that has not joined counts as the source of a held table",
+        seeds: 0,
+        file: "node/replication.rs",
+        right: "self[id].peers().any(|peer| cx.feeds(peer))",
+        wrong: "self[id].has_peers()",
+    },
 ];
