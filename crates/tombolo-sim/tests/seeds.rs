@@ -25,6 +25,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (300_008_875, "an outcome keeps a write, and deletes only outcomes"),
         (300_011_285, "a sibling expires just before the time of a renewal"),
         (300_023_676, "a delay alone makes a table catch up"),
+        (57_368_874_185_756, "a key expires while a script runs, and makes room for its commit"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;

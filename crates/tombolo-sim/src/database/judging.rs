@@ -47,7 +47,8 @@ impl World {
     /// Reads the state of a process for a transaction at `time`, or for one that begins now.
     pub(crate) fn before_commit(&mut self, process: usize, time: Option<Millis>) -> Before {
         let has_run = time.is_some();
-        let time = time.map_or_else(|| self.time_of_next(process), |time| time.0);
+        let now = self.time_of_next(process);
+        let time = time.map_or(now, |time| time.0);
         let tables = self.procs[process].node.tables();
         let shown = self.shown_at(process, time);
         let reader = tables.reader(self.database());
@@ -58,8 +59,10 @@ impl World {
                 parts.filter(|part| part.role.of().map(|of| of as u8) == Some(item.of as u8));
             parts.map(|part| part.to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
+        // A key that has expired while a long transaction ran is a leftover at the commit.
+        let alive = shown.content.keys.iter().filter(|(_, item)| item.at(now).is_some());
         Before {
-            needed: shown.content.keys.iter().flat_map(records).collect(),
+            needed: alive.flat_map(records).collect(),
             shown,
             streams: StreamsBefore { shown: self.streams_at(process, time), time, has_run },
             knew: self.knowledge(process),
