@@ -90,6 +90,9 @@ fn a_batch_hides_no_notification() {
     client.send("spop none\r\nsetnx lock 1\r\ndel lock\r\nspop none\r\n");
     assert_eq!(listener.reply()[2], "set");
     assert_eq!(listener.reply()[2], "del");
+    client.send("set lock 1\r\n".repeat(100) + "del lock\r\n");
+    (0..100).for_each(|_| assert_eq!(listener.reply()[2], "set"));
+    assert_eq!(listener.reply()[2], "del");
 }
 
 #[test]

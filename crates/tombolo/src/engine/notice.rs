@@ -117,6 +117,13 @@ impl Engine {
         self.events.tell_departure(|| self.guard(machine, &node));
         self.discovery.recheck();
         let left = cause == DownCause::Left;
+        if machine.members().has_ended(node.incarnation()) {
+            let process = node.incarnation().0;
+            let may_have_lost = !(left && self.topics.reaches(process));
+            let topics = Arc::clone(&self.topics);
+            // The node is locked here, and a subscriber's waker may run code of the program.
+            self.runtime.spawn(async move { topics.end_source(process, may_have_lost) });
+        }
         self.events.tell(NodeEvent::NodeDown { node: node.name, left });
     }
 

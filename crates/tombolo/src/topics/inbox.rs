@@ -35,6 +35,8 @@ struct Waiting {
     bytes: usize,
     /// Sum of the weights of the subscriptions.
     weight: usize,
+    /// The other processes whose messages have come, until they end.
+    sources: Vec<u64>,
     /// True if the inbox accepts no more messages.
     ended: bool,
     /// True if the inbox ended because it exceeded its limit, or missed a message.
@@ -88,13 +90,21 @@ impl Inbox {
         self.end();
     }
 
-    /// Adds a message, or cuts the inbox off if it would exceed its limit. The caller must hold no
-    /// lock, because the subscriber is woken.
-    pub(super) fn offer(&self, message: Published) {
+    /// Forgets a process. Returns true if a message has come from it.
+    pub(super) fn remove_source(&self, process: u64) -> bool {
+        self.state.lock().sources.extract_if(.., |source| *source == process).count() > 0
+    }
+
+    /// Adds a message, or cuts the inbox off if it would exceed its limit. `source` is the process
+    /// of the publisher, if that is another one. The caller must hold no lock, because the
+    /// subscriber is woken.
+    pub(super) fn offer(&self, message: Published, source: Option<u64>) {
         let mut waiting = self.state.lock();
         if waiting.ended {
             return;
         }
+        let new = source.filter(|source| !waiting.sources.contains(source));
+        waiting.sources.extend(new);
         let size = message.topic.len() + message.message.len() + OVERHEAD;
         // An empty inbox accepts a message of any size, because its subscriber is keeping up.
         if waiting.bytes + size > self.limit && !waiting.messages.is_empty() {
@@ -168,15 +178,15 @@ mod tests {
     #[test]
     fn a_subscriber_that_does_not_read_is_cut_off() {
         let inbox = Inbox::new(1_000, &Arc::new(Memory::new(None)));
-        inbox.offer(message(5_000));
+        inbox.offer(message(5_000), None);
         assert_eq!(inbox.take(), Some(message(5_000)), "an empty inbox takes any size");
-        inbox.offer(message(500));
-        inbox.offer(message(300));
+        inbox.offer(message(500), None);
+        inbox.offer(message(300), None);
         assert!(!inbox.is_cut_off());
-        inbox.offer(message(100));
+        inbox.offer(message(100), None);
         assert!(inbox.is_cut_off());
         assert_eq!(inbox.take(), None);
-        inbox.offer(message(1));
+        inbox.offer(message(1), None);
         assert_eq!(inbox.take(), None, "it takes no more");
     }
 }

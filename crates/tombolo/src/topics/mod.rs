@@ -135,6 +135,12 @@ impl Topics {
 
     /// Publishes a message on this node only. Returns the number of its subscribers here.
     pub(crate) fn publish_here(&self, topic: &[u8], message: &[u8]) -> usize {
+        self.deliver(topic, message, None)
+    }
+
+    /// Does the same for a message of any process. `source` is that process, if it is another one.
+    fn deliver(&self, topic: &[u8], message: &[u8], source: Option<u64>) -> usize {
+        let source = source.filter(|_| !topic.starts_with(OWN_TOPICS));
         let mut receivers = Vec::new();
         read(&self.local).find(topic, |pattern, inboxes| {
             receivers.extend(inboxes.values().map(|inbox| (pattern.cloned(), Arc::clone(inbox))));
@@ -144,11 +150,8 @@ impl Topics {
         // Offer after releasing the lock: a waker may run user code, which may subscribe.
         for (pattern, inbox) in receivers {
             let [topic, message] = shared.get_or_insert_with(|| [topic.into(), message.into()]);
-            inbox.offer(Published {
-                topic: Arc::clone(topic),
-                pattern,
-                message: Arc::clone(message),
-            });
+            let topic = Arc::clone(topic);
+            inbox.offer(Published { topic, pattern, message: Arc::clone(message) }, source);
         }
         count
     }
@@ -159,6 +162,14 @@ impl Topics {
         let patterns = local.all(true).iter().filter(|(pattern, _)| may_begin(pattern, prefix));
         let inboxes = inboxes_of(local.beginning(false, prefix).chain(patterns));
         drop(local);
+        tell_of_gap(&inboxes);
+    }
+
+    /// Notes that no more messages will come from a process. If it `may_have_lost` some, the
+    /// subscribers that have had one of its messages are cut off.
+    pub(crate) fn end_source(&self, process: u64, may_have_lost: bool) {
+        let mut inboxes = self.subscribers.lock().clone();
+        inboxes.retain(|_, inbox| inbox.remove_source(process) && may_have_lost);
         tell_of_gap(&inboxes);
     }
 

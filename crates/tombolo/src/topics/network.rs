@@ -58,6 +58,11 @@ impl Topics {
         self.peers.read().iter().find(|peer| peer.process == process).map(Arc::clone)
     }
 
+    /// Returns true if messages can travel between this node and a process.
+    pub(crate) fn reaches(&self, process: u64) -> bool {
+        self.peer(process).is_some_and(|peer| peer.is_in_reach())
+    }
+
     /// Makes a process a peer, unless it is one. `local` stays locked until it is listed, so that
     /// it misses no change of a subscription.
     fn meet(&self, local: &Index<Inboxes>, process: u64) {
@@ -161,7 +166,9 @@ impl Topics {
 
     fn on_bare_frame(&self, peer: &Peer, frame: &Frame<'_>) -> Option<()> {
         match frame {
-            Frame::Published { topic, message } => _ = self.publish_here(topic, message),
+            Frame::Published { topic, message } => {
+                self.deliver(topic, message, Some(peer.process));
+            }
             Frame::Subscribers(told) => peer.on_subscribers(*told),
             Frame::Ping { sent } => peer.on_ping(*sent),
             Frame::Pong { sent } => peer.on_pong(*sent),
@@ -218,13 +225,17 @@ impl Topics {
     pub(crate) fn forget(&self, now: Instant) {
         let mut routes = self.routes.lock();
         let mut forgotten = self.forgotten.lock();
+        let mut given_up = Vec::new();
         self.peers.write().retain(|peer| {
             let is_in_reach = peer.is_in_reach();
             let Some(position) = peer.give_up(now) else { return true };
             routes.forget(peer.process, is_in_reach);
             forgotten.insert(peer.process, position);
+            given_up.push(peer.process);
             false
         });
+        drop((forgotten, routes));
+        given_up.into_iter().for_each(|process| self.end_source(process, true));
     }
 }
 

@@ -203,3 +203,21 @@ async fn a_node_that_leaves_delivers_its_messages_first() {
     nodes[1].leave().await;
     assert_eq!(std::iter::from_fn(|| subscriber.try_next()).count(), 2_000);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_cuts_off_the_subscribers_of_its_node_and_a_goodbye_cuts_off_none() {
+    let (mut nodes, tables) = cluster(3).await;
+    drop(tables);
+    let mut subscribers = Vec::new();
+    for node in &nodes {
+        let mut subscriber = nodes[0].subscribe(node.name()).await.unwrap();
+        node.publish(node.name(), "first").unwrap();
+        next(&mut subscriber).await;
+        subscribers.push(subscriber);
+    }
+    nodes[1].leave().await;
+    until("n2 has left", || nodes[0].down_history().len() == 1).await;
+    drop(nodes.pop());
+    is_cut_off(&mut subscribers[2]).await;
+    assert!(!subscribers[0].is_cut_off() && !subscribers[1].is_cut_off());
+}

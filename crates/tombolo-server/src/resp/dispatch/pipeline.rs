@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use tombolo::WriteError;
 use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
-use tombolo_redis::spec::{FLUSHES, Route, Spec};
+use tombolo_redis::spec::{FLUSHES, Group, Route, Spec};
 use tombolo_redis::{Call, Ended, Header, spec};
 
 use super::checks::is_client_paused;
@@ -198,11 +198,16 @@ impl Pipeline {
         }
     }
 
-    /// Notes the keys of a write. Returns true if another kind of command in the pipeline has one
-    /// of them: notifications would then tell only the result of both.
+    /// Notes the keys of a write. Returns true if another command in the pipeline has one of them:
+    /// notifications would then tell only the result of both. Equal commands on one collection
+    /// are one event anyway.
     fn hides_event(&mut self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-        let mut is_other =
-            |key: &[u8]| *self.notified.entry(key.to_vec()).or_insert(spec.number) != spec.number;
+        use Group::{Geo, Hash, List, Set, SortedSet, Stream};
+        let may_repeat = matches!(spec.group, Geo | Hash | List | Set | SortedSet | Stream);
+        let mut is_other = |key: &[u8]| {
+            let before = self.notified.insert(key.to_vec(), spec.number);
+            before.is_some_and(|before| before != spec.number || !may_repeat)
+        };
         // A script may write any key.
         let is_script = matches!(spec.run, spec::Run::Script(_));
         session.shared.notifier.notices.classes().any()
