@@ -29,9 +29,12 @@ impl Transaction<'_> {
     }
 
     /// Reads a record for a write that replaces it, whatever its value. Returns true if it has one.
+    /// Never waits for the function.
     pub(crate) fn read_to_replace(&mut self, record: &[u8]) -> bool {
         let before = self.is_undecided;
+        let asks = std::mem::replace(&mut self.start.asks, false);
         let has_value = self.record(record, |entry| entry.is_some());
+        self.start.asks = asks;
         self.is_undecided = before;
         has_value
     }

@@ -111,6 +111,11 @@ impl<'a> Subject<'a> {
         matches!(self.aspect, Aspect::Increments(..)) && crate::encoding::Sum::is_sealed(value)
     }
 
+    /// Returns true if this value of the record has increments that no reset has seen.
+    pub fn counts(self, value: &[u8]) -> bool {
+        matches!(self.aspect, Aspect::Increments(..)) && !self.is_removal(value)
+    }
+
     /// Returns true if this value of the record stands for a removal: increments that were taken
     /// away, a clear marker, or the confirmation that a collection has expired.
     #[inline]

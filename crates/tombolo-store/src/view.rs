@@ -7,9 +7,10 @@ use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tombolo_core::{EntryRef, Incarnation, Mark, Millis};
+use tombolo_data::{Aspect, Merged, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
-/// replaced.
+/// replaced. It is not asked about the records of collections.
 pub trait View: Send + Sync {
     /// Selects what a reader sees of `key`.
     ///
@@ -37,6 +38,13 @@ pub enum Shown {
         /// Expiry of the value. It is not shown from then on.
         expires: Option<Millis>,
     },
+    /// One of the siblings, by its index, with another value.
+    Amended {
+        /// The index of the sibling.
+        sibling: usize,
+        /// The value.
+        value: Box<[u8]>,
+    },
     /// No value, as if the key did not exist.
     Nothing,
     /// No decision. Readers see the newest sibling.
@@ -53,26 +61,39 @@ impl Shown {
                 let mark = Mark { outcome: true, ..newest.mark };
                 Some(EntryRef { mark, expires: *expires, value: Some(value), ..newest })
             }
+            Shown::Amended { sibling, value } => {
+                Some(EntryRef { value: Some(value), ..*siblings.get(*sibling).unwrap_or(&newest) })
+            }
             Shown::Nothing => None,
             Shown::Undecided => Some(newest),
         }
     }
 }
 
-/// The default view: the newest sibling.
+/// The default view: the newest sibling. The records of collections merge by their own rules.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Newest;
 
 impl View for Newest {
-    fn view(&self, _key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
-        Shown::Sibling(siblings.len().saturating_sub(1))
+    fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+        let newest = siblings.len().saturating_sub(1);
+        let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
+        match Subject::merge(key, values.clone()) {
+            None => Shown::Sibling(newest),
+            Some(Merged::Keep(at)) => Shown::Sibling(at),
+            Some(Merged::Value(sum)) => {
+                // The increments that a reset has not seen keep their own time and expiry.
+                let last = values.clone().rposition(|value| Subject::of(key).counts(value));
+                Shown::Amended { sibling: last.unwrap_or(newest), value: sum.into() }
+            }
+        }
     }
 }
 
 /// The view and the owner filter of a table. Readers share them, and they can change during reads.
 #[derive(Default)]
 pub(crate) struct Lens {
-    /// `None` stands for [`Newest`], which then needs neither a call nor an allocation.
+    /// The view of strings. `None` stands for [`Newest`].
     view: ArcSwapOption<Arc<dyn View>>,
     /// True once `owners` was set. Most tables never hide owners, and their reads should not pay
     /// for the check. It is never reset, so that concurrent changes cannot leave a wrong value.
@@ -203,13 +224,15 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         let Some(newest) = visible.clone().max_by_key(EntryRef::rank) else {
             return see(None);
         };
-        let view = self.lens.view.load();
-        let Some(view) = view.as_deref().filter(|view| self.asks || !view.has_function()) else {
-            return see(Some(newest));
-        };
         if visible.clone().all(|entry| entry.value == newest.value) {
             return see(Some(newest));
         }
+        let own = self.lens.view.load();
+        let is_string = Subject::of(key).aspect == Aspect::String;
+        let view: &dyn View = match own.as_deref().filter(|_| is_string) {
+            Some(view) if self.asks || !view.has_function() => &**view,
+            _ => &Newest,
+        };
         let mut siblings: Vec<EntryRef<'_>> = visible.collect();
         siblings.sort_unstable_by_key(EntryRef::rank);
         let shown = view.view(key, &siblings);

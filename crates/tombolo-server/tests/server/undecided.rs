@@ -62,6 +62,7 @@ fn an_undecided_key_fails_its_transaction_and_nothing_else_of_a_pipeline() {
             "append 0 x",
             "set 0 x get",
             "move 0 1",
+            "copy 0 0 db 1",
             "eval \"redis.call('set', 0, redis.call('get', 0))\" 0",
             "multi\r\nget 0\r\ndel 0\r\nexec",
             "watch 0\r\nget 0\r\nmulti\r\nset 0 x\r\nexec",

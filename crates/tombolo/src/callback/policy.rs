@@ -8,11 +8,17 @@ use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
 use tombolo_core::{Declaration, EntryRef, Millis, Policy};
-use tombolo_data::{Aspect, Merged, Subject};
+use tombolo_data::{Merged, Subject};
 use tombolo_store::{Shown, View};
 
-/// Returns true if the policy calls a function of the program: a resolver or a version function.
+/// Returns true if a function decides about siblings, and may fail to. `merge_only` counts as one
+/// that never decides.
 pub(crate) fn has_function(policy: &Policy) -> bool {
+    *policy == Policy::MergeOnly || calls_program(policy)
+}
+
+/// Returns true if the policy calls a function of the program: a resolver or a version function.
+fn calls_program(policy: &Policy) -> bool {
     matches!(policy, Policy::Resolve(_))
         || policy.field().is_some_and(|it| Path::parse(it).is_err())
 }
@@ -25,7 +31,8 @@ pub(crate) struct Judge {
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
     versions: Option<Versions>,
-    has_function: bool,
+    /// True if the policy calls a function of the program.
+    pub(crate) calls_program: bool,
     trouble: Trouble,
 }
 
@@ -63,7 +70,7 @@ impl Judge {
             policy: policy.clone(),
             functions: Arc::clone(functions),
             versions,
-            has_function: has_function(policy),
+            calls_program: calls_program(policy),
             trouble: Trouble::default(),
         }
     }
@@ -136,7 +143,7 @@ impl Judge {
     pub(crate) fn lacks_function(&self) -> bool {
         match &self.versions {
             Some(Versions::Named(name)) => self.functions.versioner(name).is_none(),
-            _ => self.has_function && self.resolver().is_none(),
+            _ => self.calls_program && self.resolver().is_none(),
         }
     }
 
@@ -147,7 +154,7 @@ impl Judge {
 
     /// True if the function takes too long for `key`. Nobody must then wait for another call.
     pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
-        self.has_function && self.trouble.is_stuck(key)
+        self.calls_program && self.trouble.is_stuck(key)
     }
 
     /// Returns the number of keys for which the function takes too long.
@@ -183,14 +190,11 @@ impl Judge {
 
 impl View for Judge {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
-        // Outcomes are not resolved again: two resolvers that disagree would loop for ever. Records
-        // of collections are exempt: they have fixed rules, and sums must always be combined.
-        let settled = siblings.iter().all(|entry| entry.mark.outcome)
-            && Subject::of(key).aspect == Aspect::String;
-        if settled {
+        // Outcomes are not resolved again: two resolvers that disagree would loop for ever.
+        if siblings.iter().all(|entry| entry.mark.outcome) {
             return Shown::Sibling(siblings.len() - 1);
         }
-        if self.is_stuck(key) || self.has_function && self.trouble.has_panicked(key) {
+        if self.is_stuck(key) || self.calls_program && self.trouble.has_panicked(key) {
             return Shown::Undecided;
         }
         match self.judge(key, siblings) {
@@ -204,7 +208,7 @@ impl View for Judge {
     }
 
     fn has_function(&self) -> bool {
-        self.has_function
+        self.calls_program || self.policy == Policy::MergeOnly
     }
 }
 

@@ -14,7 +14,6 @@ use tombolo_core::{
     Resolved, SyncReport, TableId,
 };
 use tombolo_status::{ClockOffset, SyncStatus};
-use tombolo_store::View;
 
 /// Largest number of keys whose siblings are resolved in one run.
 const RESOLVABLE: usize = 256;
@@ -229,7 +228,7 @@ impl Engine {
             // The siblings are copied, so that the policy runs while the table is not locked.
             let resolvable = table.with(|machine| machine.resolvable(now(), RESOLVABLE));
             // The nodes before this one may lack the function.
-            let is_next = |rank| table.rules().has_function && table.judging.has_outwaited(rank);
+            let is_next = |rank| table.judge().calls_program && table.judging.has_outwaited(rank);
             let mut has_decided = false;
             for resolvable in &resolvable {
                 let leads = rank.is_some_and(|rank| rank == 0 || is_next(rank));
@@ -284,7 +283,7 @@ impl Engine {
                 // With a user function, rewrite the chosen value instead of deleting the others.
                 // Two nodes may choose differently, and each would delete the value that the other
                 // keeps.
-                let resolved = match (&kept.value, judge.has_function()) {
+                let resolved = match (&kept.value, judge.calls_program) {
                     (Some(value), true) => Resolved::Value { value, expires: kept.expires },
                     _ => table.peek(|machine| machine.keeping(kept)),
                 };

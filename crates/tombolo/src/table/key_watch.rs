@@ -80,8 +80,13 @@ impl KeyWatch {
         self.condition().is_none()
     }
 
-    /// Refuses a key for which readers see a stand-in: the watcher has read it to build on it.
-    pub(crate) fn check_decided(&self) -> Result<(), WriteError> {
+    /// Checks that a write may build on the values that readers see. [`RawTable::call`] does that
+    /// for its own table.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::Undecided`] if a key has concurrent values, and the policy does not decide.
+    pub fn check_decided(&self) -> Result<(), WriteError> {
         for (part, watched) in self.parts.iter().filter(|(part, _)| part.rules().has_function) {
             for key in watched.keys() {
                 if let Some(siblings) = part.records.conflict(key, part.now()) {

@@ -100,6 +100,21 @@ async fn a_write_builds_on_the_decided_value_or_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
+    for consistency in [Consistency::Eventual, Consistency::Ordered] {
+        let nodes = beside_a_daemon(&Arc::default()).await;
+        let tables = open(&nodes, Declaration { consistency, ..declared("merge_only") }).await;
+        conflict(&nodes, &tables, 9, 1).await;
+        all_have_siblings(&nodes, 9).await;
+        for table in &tables {
+            assert_eq!(dependent_writes(table).await, [const { Err(WriteError::Undecided) }; 6]);
+        }
+        tables[1].insert(&0, &3).await.unwrap();
+        all_have_siblings(&nodes, 8).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[expect(clippy::await_holding_lock, reason = "the lock holds up the resolver")]
 async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
     let gate = Arc::default();

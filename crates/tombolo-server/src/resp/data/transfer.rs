@@ -83,6 +83,7 @@ async fn attempt(
     let here = session.table.clone();
     catch_up(session, &here, &[]).await?;
     let original = here.watch_keys([from]);
+    original.check_decided().map_err(|error| session.shared.failure_of(error))?;
     let Some(value) = Dump::read(session, &here, from).await? else { return Ok(Some(false)) };
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
