@@ -157,6 +157,8 @@ pub enum Change<'a> {
         expires: Option<Millis>,
         /// The process that the record belongs to.
         owner: Incarnation,
+        /// The write that made the value. `None` stands for the newest one of the key.
+        original: Option<Original>,
     },
     /// Deletes the key.
     Delete,

@@ -106,19 +106,23 @@ impl<'a> Call<'a> {
     /// leader. `argument` gets their encoding. The transaction must have been
     /// [proposing](crate::Start::proposing).
     pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
-        let writes = draft.writes.iter().map(|(record, write)| {
+        let is_sparing = draft.writes.is_spared.is_some();
+        let mut writes = Vec::new();
+        for (record, write) in draft.writes.iter() {
             let expires = write.expires.map(|at| at.0);
             match write.kind {
                 Kind::Put(owner) => {
+                    // Only a retraction tells the leader that the writes are those of a clean-up.
+                    writes.extend(is_sparing.then_some(Proposed::Retract { record }));
                     let owner = owner.map(|owner| owner.0);
-                    Proposed::Put { record, value: &write.value, expires, owner }
+                    writes.push(Proposed::Put { record, value: &write.value, expires, owner });
                 }
-                Kind::Renew(..) => Proposed::Renew { record, expires },
-                Kind::Delete if draft.writes.is_spared.is_some() => Proposed::Retract { record },
-                Kind::Delete => Proposed::Delete { record },
+                Kind::Renew(..) => writes.push(Proposed::Renew { record, expires }),
+                Kind::Delete if is_sparing => writes.push(Proposed::Retract { record }),
+                Kind::Delete => writes.push(Proposed::Delete { record }),
             }
-        });
-        *argument = encode(&(draft.start.now.0, writes.collect::<Vec<_>>()));
+        }
+        *argument = encode(&(draft.start.now.0, writes));
         let condition = draft.reads.expect("a proposal notes its reads");
         Call { procedure: PROPOSAL, condition, argument, ..Call::default() }
     }

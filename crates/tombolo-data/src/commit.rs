@@ -7,6 +7,7 @@ use crate::keyspace::Keyspace;
 use crate::markers;
 use crate::records::Records;
 use crate::rules::{Order, Pressure};
+use crate::sparing;
 use crate::subject::{StreamPart, Subject};
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{Kind, Writes};
@@ -178,13 +179,12 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         // The asker owns the records, which matters in tables with `owner_down=hide`.
         let owner = request.map(|(request, _)| request.id.origin);
         let me = self.table.me();
-        let changes = writes.steps().map(|(record, write)| match write.change(owner) {
+        let yielding = sparing::yielding(writes, self.records, began.max(self.now));
+        let changes = writes.steps().map(|(record, write)| match write.change(record, owner) {
             Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
-            // With the rank of the old value, it loses against a write that has not arrived yet.
-            Change::Put { value, expires, owner }
-                if writes.is_spared.is_some() && !record.starts_with(&RESERVED) =>
-            {
-                (record, Change::Renew { value, expires, owner: owner.unwrap_or(me) })
+            Change::Put { value, expires, owner } if yielding.contains(record) => {
+                let owner = owner.unwrap_or(me);
+                (record, Change::Renew { value, expires, owner, original: None })
             }
             change => (record, change),
         });
@@ -209,8 +209,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if writes.collections().next().is_none() || !self.table.lacks_members() {
             return;
         }
-        let grown =
-            writes.iter().filter_map(|(record, write)| member_of(record, write.change(None)));
+        let changes = writes.iter().map(|(record, write)| (record, write.change(record, None)));
+        let grown = changes.filter_map(|(record, change)| member_of(record, change));
         let grown: BTreeSet<&[u8]> = grown.collect();
         let mut repeated = Vec::new();
         for key in grown {
@@ -493,8 +493,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         };
         // A merged sum is as old as its last increment. As a new write it would escape the deadline
         // of its collection.
-        let part = PartKey::parse(&resolvable.key).filter(|_| self.keyspace.rules.has_collections);
-        let counts = |value: &[u8]| part.is_some_and(|it| it.role.is_sum() && !it.is_reset(value));
+        let subject = Subject::of(&resolvable.key);
+        let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
         let resolved = match value.zip(last) {
             Some((value, sibling)) if counts(value) => Resolved::Amend { value, sibling },

@@ -60,7 +60,9 @@ impl<'a> Logged<'a> {
         let expires = self.expires.map(Millis);
         let change = match self.effect {
             Effect::Put => Change::Put { value, expires, owner: None },
-            Effect::Renew => Change::Renew { value, expires, owner: Incarnation::LOG },
+            Effect::Renew => {
+                Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
+            }
             Effect::Delete => Change::Delete,
         };
         (record, change)

@@ -1,16 +1,47 @@
 //! Transactions that clean up after a node, and must not harm what it wrote after its return.
 
-use crate::encoding::{CollectionType, PartKey};
+use crate::encoding::{CollectionType, Lifetime, PartKey};
 use crate::error::TransactionError;
+use crate::records::Records;
 use crate::subject::{Aspect, Subject};
 use crate::transaction::Transaction;
-use crate::writes::Kind;
+use crate::writes::{Kind, Writes};
+use std::collections::BTreeSet;
+use tombolo_core::Millis;
+
+/// Returns the records whose new values keep the rank of their old ones, and so lose against a
+/// write that has not arrived yet. There are none unless the transaction spares records.
+#[inline]
+pub(crate) fn yielding<'w>(
+    writes: &'w Writes,
+    records: &dyn Records,
+    now: Millis,
+) -> BTreeSet<&'w [u8]> {
+    if writes.is_spared.is_none() {
+        return BTreeSet::new();
+    }
+    let yields = |record: &&[u8]| match Subject::of(record) {
+        Subject { aspect: Aspect::String, .. } => true,
+        // The rank has the time of the old value, so a lifetime that hides one hides both.
+        Subject { key, aspect: Aspect::Member(of, name) } if of != CollectionType::Stream => {
+            let found = records.collection(key, now).filter(|found| found.of() == Some(of));
+            let lifetime = writes.get(&PartKey::lifetime(key).to_bytes());
+            let lifetime = lifetime.and_then(|written| Lifetime::parse(&written.value));
+            let floor = |lifetime: Option<Lifetime>| lifetime.unwrap_or_default().floor;
+            found.is_some_and(|found| {
+                found.base(name).is_some() && floor(lifetime) <= floor(found.lifetime())
+            })
+        }
+        _ => false,
+    };
+    writes.iter().map(|(record, _)| record).filter(yields).collect()
+}
 
 impl Transaction<'_> {
     /// Protects the records for whose keys `is_spared` returns true. Deletes leave them in place.
     /// A write of another value or expiry fails with [`TransactionError::Spared`].
     ///
-    /// The other deletes and strings rank below every concurrent write that replaced the value.
+    /// The other deletes and values rank below every concurrent write that replaced the value.
     pub fn spare(&mut self, is_spared: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
         // A clear marker would delete all members of a collection.
         self.start.few = usize::MAX;

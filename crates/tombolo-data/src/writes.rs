@@ -47,13 +47,17 @@ impl Reusable for Write {
 }
 
 impl Write {
-    /// The change to make. A new value belongs to `owner`.
-    pub(crate) fn change(&self, owner: Option<Incarnation>) -> Change<'_> {
+    /// The change to make to `record`. A new value belongs to `owner`.
+    pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
         let Write { ref value, expires, .. } = *self;
         match self.kind {
             Kind::Delete => Change::Delete,
             Kind::Put(own) => Change::Put { value, expires, owner: own.or(owner) },
-            Kind::Renew(owner, _) => Change::Renew { value, expires, owner },
+            Kind::Renew(owner, original) => {
+                // The newest sibling of a sum may be a reset, from after the deadline of its key.
+                let is_sum = PartKey::parse(record).is_some_and(|part| part.role.is_sum());
+                Change::Renew { value, expires, owner, original: is_sum.then_some(original) }
+            }
         }
     }
 

@@ -85,7 +85,9 @@ impl<S: Store> Replica<S> {
         let newest = meant.map(|(_, original)| original);
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
-            Change::Renew { expires, owner, .. } => (expires, Some(owner), newest),
+            Change::Renew { expires, owner, original, .. } => {
+                (expires, Some(owner), original.or(newest))
+            }
             // Only the delta has changed so far, so returning leaves the table untouched.
             Change::Delete | Change::Retract if !visible => return None,
             Change::Retract => (None, None, newest),

@@ -192,3 +192,38 @@ fn an_expired_increment_stays_away_when_it_meets_a_reset_from_before_or_after_th
         in_a_database("eventual", &story);
     }
 }
+
+#[test]
+fn a_new_expiry_of_a_field_keeps_the_increments_that_a_concurrent_reset_has_not_seen() {
+    for form in ["send", "propose"] {
+        let story = format!(
+            "send 0 HINCRBY k0 a 1 \n rest \n {SPLIT}
+             send 0 HINCRBY k0 a 2
+             pass 10
+             send 1 HDEL k0 a
+             heal 0 1 \n link 0 1 \n rest
+             read 0 HGET k0 a = 2
+             {form} 0 HPEXPIREAT k0 +5000 FIELDS 1 a
+             wait 200
+             read 1 HGET k0 a = 2"
+        );
+        in_a_database("eventual", &story);
+    }
+}
+
+#[test]
+fn a_renewed_increment_ends_with_its_hash_although_a_later_reset_lies_beside_it() {
+    let story = "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         send 0 HINCRBY k0 a 1 \n rest
+         cut 0 1 \n unlink 0 1 \n cut 0 2 \n unlink 0 2 \n cut 1 2 \n unlink 1 2
+         send 0 HINCRBY k0 a 2
+         send 2 PEXPIREAT k0 +50
+         pass 80
+         send 1 HDEL k0 a
+         heal 0 1 \n link 0 1 \n rest
+         send 0 HPEXPIREAT k0 +5000 FIELDS 1 a
+         heal 0 2 \n heal 1 2 \n link all \n wait 200
+         read 0 EXISTS k0 = 0
+         whole";
+    scenario(3, story);
+}

@@ -331,6 +331,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "if false => Resolved::Amend",
     },
     Mutant {
+        name: "store: a renewal of a sum takes the newest sibling",
+        seeds: 0,
+        file: "view.rs",
+        right: "Shown::Amended { sibling: last.unwrap_or(newest), value: sum.into() }",
+        wrong: "Shown::Sibling(newest)",
+    },
+    Mutant {
+        name: "data: a renewed sum is as new as a reset beside it",
+        seeds: 0,
+        file: "writes.rs",
+        right: "is_sum.then_some(original)",
+        wrong: "None",
+    },
+    Mutant {
         name: "store: a sum is as new as a reset beside it",
         seeds: 0,
         file: "collections/spread.rs",
