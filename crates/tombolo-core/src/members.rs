@@ -112,6 +112,8 @@ pub struct Members {
     superseded: BTreeSet<Incarnation>,
     /// The newest process that has this node's name and started later, as other nodes report.
     rival: Option<NodeId>,
+    /// The newest process that has this node's name and started earlier, as other nodes report.
+    predecessor: Option<NodeId>,
     version: u64,
 }
 
@@ -141,6 +143,7 @@ impl Members {
             former: Former::default(),
             superseded: BTreeSet::new(),
             rival: None,
+            predecessor: None,
             version: 1,
         }
     }
@@ -180,6 +183,11 @@ impl Members {
     /// Processes that a newer process of the same name has replaced.
     pub fn superseded(&self) -> &BTreeSet<Incarnation> {
         &self.superseded
+    }
+
+    /// The newest earlier process of this node's name that another node has told of.
+    pub fn predecessor(&self) -> Option<&NodeId> {
+        self.predecessor.as_ref()
     }
 
     /// The processes that are up, this one included.
@@ -334,6 +342,7 @@ impl Members {
         }
         if me.id.supersedes(&member.id) {
             self.superseded.insert(member.id.incarnation());
+            self.predecessor = self.predecessor.take().max(Some(member.id.clone()));
         }
         let newest = self.rival.as_ref().unwrap_or(&me.id);
         // A successor that has left or was forgotten is no reason for this process to stop.

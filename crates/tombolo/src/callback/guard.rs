@@ -33,6 +33,7 @@ impl Guard {
         // An id does not tell its name, so every unknown process counts as a successor.
         let is_of_others = self.others.contains(&owner)
             && (!is_anonymous || self.others.contains(&entry.dot.origin));
-        is_of_successor || !is_old && !is_of_others
+        // An outcome belongs to the node that wrote it, whoever has written the merged values.
+        is_of_successor || !is_old && (!is_of_others || entry.mark.outcome)
     }
 }

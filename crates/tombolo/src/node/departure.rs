@@ -36,6 +36,8 @@ impl Departure {
     /// - A removal leaves such a record in place, and removes the others.
     /// - A write of another value or expiry fails with
     ///   [`WriteError::Spared`](crate::WriteError::Spared).
+    /// - If such a record has not arrived here yet, it wins over the write when it does. That needs
+    ///   an earlier value under the key. Without one, the table's policy decides as usual.
     ///
     /// Records that may be the other node's are spared too: the new ones of a strict table, those
     /// of nodes that joined later, and all of this process if it has that node's name.
@@ -86,8 +88,7 @@ struct Missed {
 impl Missed {
     fn new(engine: &Engine) -> Missed {
         let saved = engine.presence(&engine.node.lock()).into_keys();
-        let waiting = saved.chain(engine.predecessor.clone()).map(|id| (id, 0)).collect();
-        Missed { waiting, told: BTreeSet::new() }
+        Missed { waiting: saved.map(|id| (id, 0)).collect(), told: BTreeSet::new() }
     }
 
     fn note_told(&mut self, id: &NodeId) {
@@ -98,7 +99,9 @@ impl Missed {
     /// Returns a guard for each process that is due.
     fn look(&mut self, engine: &Engine) -> Vec<Arc<Guard>> {
         let machine = engine.node.lock();
-        let presence = engine.presence(&machine);
+        let mut presence = engine.presence(&machine);
+        let predecessor = machine.members().predecessor().max(engine.predecessor.as_ref());
+        presence.extend(predecessor.map(|id| (id.clone(), Presence::Ended)));
         self.told.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.told.contains(id)) {
             self.waiting.entry(id.clone()).or_default();

@@ -26,6 +26,10 @@ const PAGE: usize = 1_024;
 /// Factor by which the rest after a search is longer than the search, if only running nodes write.
 const REST: u32 = 100;
 
+/// Number of looks for which a majority must last if this node was not in it before. While a split
+/// heals, a majority is linked before the rest.
+const HEALING: u32 = 10;
+
 /// Returns true if a key and its value belong to one of the named nodes.
 type Belongs = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
 
@@ -88,8 +92,8 @@ type Plan = BTreeMap<String, Old>;
 #[derive(Default)]
 struct Planner {
     before: Look,
-    /// The silent processes about which this node has decided.
-    decided: BTreeSet<NodeId>,
+    /// For each silent process, the number of looks for which a majority must still last.
+    doubts: BTreeMap<NodeId, u32>,
 }
 
 impl Planner {
@@ -97,7 +101,7 @@ impl Planner {
     /// the writes of a new process may arrive before the news of it.
     fn plan(&mut self, engine: &Engine, look: Look) -> Plan {
         let mut plan = Plan::new();
-        self.decided.retain(|id| look.presence.get(id).is_some_and(|it| *it != Presence::Up));
+        self.doubts.retain(|id, _| look.presence.get(id).is_some_and(|it| *it != Presence::Up));
         for (id, before) in &self.before.presence {
             let seen = Arc::clone(&self.before.seen);
             let old = match (before, look.presence.get(id)) {
@@ -106,10 +110,11 @@ impl Planner {
                 }),
                 (Presence::Up, _) | (_, Some(Presence::Up)) => None,
                 (_, Some(Presence::Ended)) => Some(Old::Seen(seen)),
-                // Decided only once: while a split heals, a majority is linked before the rest.
-                (_, Some(Presence::Silent)) => (self.decided.insert(id.clone())
-                    && is_majority(engine))
-                .then_some(Old::Seen(seen)),
+                (_, Some(Presence::Silent)) => {
+                    let doubt = self.doubts.entry(id.clone()).or_default();
+                    *doubt = if is_majority(engine) { doubt.saturating_sub(1) } else { HEALING };
+                    (*doubt == 0).then_some(Old::Seen(seen))
+                }
             };
             plan.extend(old.map(|old| (id.name.clone(), old)));
         }

@@ -21,9 +21,10 @@ where
     /// Records that a node wrote after it went down stay, if it returns.
     ///
     /// In a split only the larger side removes, and of equal sides the one with the lowest name.
-    /// The other side waits until the process has ended or is forgotten. So it harms nobody. But
-    /// its own older records stay removed after the split: write them again at
-    /// [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp). If each node writes its own records,
+    /// The other side waits until the process has ended or is forgotten, or until it has been the
+    /// larger side for ten seconds. So it harms nobody. But its own older records stay removed
+    /// after the split: write them again at [`NodeEvent::NodeUp`](crate::NodeEvent::NodeUp). If
+    /// each node writes its own records,
     /// [`OwnerDown::Hide`](crate::OwnerDown::Hide) is simpler, and brings them back by itself.
     ///
     /// ```

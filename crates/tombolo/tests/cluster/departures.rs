@@ -1,13 +1,13 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
-use crate::common::{PATIENCE, builder, cut_apart, heal_all, start, until, whole};
+use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, until, whole};
 use std::sync::mpsc;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tombolo::raw::Call;
 use tombolo::{
-    Ack, Consistency, Database, Declaration, Departure, Kind, Node, NodeBuilder, OwnerDown, Policy,
-    Table, WriteError,
+    Ack, Consistency, Database, Declaration, Departure, Kind, Map, Node, NodeBuilder, OwnerDown,
+    Policy, Table, WriteError,
 };
 
 type Sessions = Table<String, u32>;
@@ -335,15 +335,80 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
     let tables = open(&nodes, &Declaration::default()).await;
-    let both = |value| ["again", "old"].map(|key| (key.to_owned(), value));
-    tables[0].insert_many(both(1)).await.unwrap();
+    let map = async |node: &Node| node.database("db").await.unwrap().map::<String, u32>("map");
+    let maps = [map(&nodes[0]).await, map(&nodes[1]).await];
+    let write = async |table: &Sessions, map: &Map<String, u32>, key: &str, value: u32| {
+        table.insert(key, &value).await.unwrap();
+        table.transaction(|t| t.insert(&format!("{key}, proposed"), &value)).await.unwrap();
+        map.insert(key, &value).await.unwrap();
+    };
+    write(&tables[0], &maps[0], "again", 1).await;
+    write(&tables[0], &maps[0], "old", 1).await;
     cut_apart(&nodes[..1], &nodes[1..]);
-    tables[0].insert("again", &2).await.unwrap();
-    let guarded: Sessions = told.recv().await.unwrap().guarded().table("sessions").await.unwrap();
-    guarded.insert_many(both(0)).await.unwrap();
+    let down = told.recv().await.unwrap();
+    until("n2 is alone", || nodes[0].other_nodes().is_empty()).await;
+    write(&tables[0], &maps[0], "again", 2).await;
+    let guarded: Sessions = down.guarded().table("sessions").await.unwrap();
+    write(&guarded, &map(down.guarded()).await, "again", 0).await;
+    write(&guarded, &map(down.guarded()).await, "old", 0).await;
     heal_all(&nodes);
-    let read = |table: &Sessions| ["again", "old"].map(|key| table.get(key).unwrap());
-    until("both agree", || tables.iter().all(|it| read(it) == [Some(2), Some(0)])).await;
+    let holds = |key: &str, value| {
+        let proposed = format!("{key}, proposed");
+        let found = tables.iter().flat_map(|table| [table.get(key), table.get(&proposed)]);
+        let mut all = found.map(Result::unwrap).chain(maps.iter().map(|it| it.get(key).unwrap()));
+        all.all(|found| found == Some(value))
+    };
+    until("both agree", || holds("old", 0) && holds("again", 2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
+    let union = |node: NodeBuilder| {
+        node.resolver_of("union", |_: &String, all: Vec<u32>| all.into_iter().reduce(|a, b| a | b))
+    };
+    let (first, mut told) = passing_on(union(builder("n1"))).await;
+    let second = union(builder("n2")).join([first.status().address]).start().await.unwrap();
+    let nodes = [first, second];
+    whole(&nodes).await;
+    let tables = open(&nodes, &declared("resolve(union)")).await;
+    cut_apart(&nodes[..1], &nodes[1..]);
+    let down = told.recv().await.unwrap();
+    tables[0].insert("k", &1).await.unwrap();
+    tables[1].insert("k", &2).await.unwrap();
+    heal_all(&nodes);
+    let is_merged = || nodes[0].status().tables.iter().all(|table| table.siblings == 0);
+    until("the outcome is written", || tables[0].get("k") == Ok(Some(3)) && is_merged()).await;
+    let guarded = open(&[down.guarded().clone()], &declared("resolve(union)")).await;
+    guarded[0].remove("k").await.unwrap();
+    assert_eq!(tables[0].get("k"), Ok(Some(3)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
+    let daemon = start("n1", &[]).await;
+    drop(start("app", &[&daemon]).await);
+    until("it is down", || counts_as_down(&daemon, "app")).await;
+    let (_app, mut told) = passing_on(builder("app").join([daemon.status().address])).await;
+    let down = tokio::time::timeout(3 * PATIENCE, told.recv()).await.unwrap().unwrap();
+    assert_eq!(down.name(), "app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
+    let nodes = three().await;
+    let tables = open(&nodes, &Declaration::default()).await;
+    for (node, table) in nodes.iter().zip(&tables) {
+        table.remove_when_down(|node, key, _| key.starts_with(node));
+        table.insert(node.name(), &1).await.unwrap();
+    }
+    cut_apart(&nodes[..1], &nodes[1..]);
+    cut_apart(&nodes[1..2], &nodes[2..]);
+    until("all are alone", || nodes.iter().all(|node| node.down_history().len() == 2)).await;
+    // Long enough for each node to find that it is in the minority.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    heal_all(&nodes[..2]);
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    all_have(&tables[..2], &["n1", "n2"]).await;
 }
 
 /// All three nodes end at once, and two start again from their snapshots.
