@@ -32,11 +32,49 @@ pub(crate) struct Stray {
 
 type OfKey = Vec<Arc<Stray>>;
 
-/// The strays of a node, the oldest of each key first.
+/// An operation whose caller is still there.
+pub(crate) trait Taker: Send + Sync {
+    /// Makes the operation a stray, unless its caller has the result.
+    fn abandon(&self);
+}
+
 #[derive(Default)]
-pub(crate) struct Strays(Mutex<HashMap<Vec<u8>, OfKey>>);
+struct Takers {
+    by_number: HashMap<u64, Arc<dyn Taker>>,
+    latest: u64,
+    is_closed: bool,
+}
+
+/// The strays of a node, and the operations that may become some.
+#[derive(Default)]
+pub(crate) struct Strays {
+    /// The oldest of each key comes first.
+    by_key: Mutex<HashMap<Vec<u8>, OfKey>>,
+    takers: Mutex<Takers>,
+}
 
 impl Strays {
+    /// Adds a taker, and returns its number. `None` if the node is leaving.
+    pub(crate) fn add_taker(&self, taker: Arc<dyn Taker>) -> Option<u64> {
+        let mut takers = self.takers.lock();
+        let number = (!takers.is_closed).then_some(takers.latest + 1)?;
+        takers.latest = number;
+        takers.by_number.insert(number, taker);
+        Some(number)
+    }
+
+    pub(crate) fn remove_taker(&self, number: u64) {
+        self.takers.lock().by_number.remove(&number);
+    }
+
+    /// Abandons all takers, and admits no more. A future that is dropped after the end of the node
+    /// could not put its value back.
+    pub(crate) fn abandon_takers(&self) {
+        let closed = Takers { is_closed: true, ..Takers::default() };
+        let takers = std::mem::replace(&mut *self.takers.lock(), closed);
+        takers.by_number.values().for_each(|taker| taker.abandon());
+    }
+
     /// Adds an operation that is under way. Returns it with the place for its result.
     pub(crate) fn add(
         &self,
@@ -47,12 +85,12 @@ impl Strays {
         let result = Arc::clone(&taken).try_lock_owned().expect("the lock is new");
         let emptied = CancellationToken::new();
         let stray = Arc::new(Stray { table, op, taken, heir: FairMutex::default(), emptied });
-        self.0.lock().entry(stray.op.key.clone()).or_default().push(Arc::clone(&stray));
+        self.by_key.lock().entry(stray.op.key.clone()).or_default().push(Arc::clone(&stray));
         (stray, result)
     }
 
     pub(crate) fn remove(&self, stray: &Arc<Stray>) {
-        let mut all = self.0.lock();
+        let mut all = self.by_key.lock();
         let of_key = all.get_mut(&stray.op.key).expect("a stray is removed once");
         of_key.retain(|other| !Arc::ptr_eq(other, stray));
         if of_key.is_empty() {
@@ -61,14 +99,14 @@ impl Strays {
     }
 
     pub(crate) fn any(&self, is_meant: impl Fn(&AtomicOp) -> bool) -> bool {
-        self.0.lock().values().flatten().any(|stray| is_meant(&stray.op))
+        self.by_key.lock().values().flatten().any(|stray| is_meant(&stray.op))
     }
 
     /// Waits for the strays of the same operation, and returns the first value that is not put
     /// back. So a loop that drops its futures keeps the order of a list. It also makes progress if
     /// no single future lasts for a round trip.
     pub(crate) async fn inherit(&self, table: TableId, op: &AtomicOp) -> Option<Taken> {
-        let of_key = self.0.lock().get(&op.key)?.clone();
+        let of_key = self.by_key.lock().get(&op.key)?.clone();
         for stray in of_key.iter().filter(|stray| stray.table == table && stray.op == *op) {
             let Ok(_alone) = stray.heir.try_lock() else { continue };
             if let Some(taken) = stray.taken.lock().await.take() {

@@ -22,7 +22,9 @@ impl Node {
     ///
     /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
     /// That can happen right after a split. It also waits until the values of dropped pops are
-    /// back, and until its published messages have arrived, for at most 15 s each.
+    /// back, and until its published messages have arrived, for at most 15 s each. Pops that have
+    /// not returned yet count as dropped. They fail with
+    /// [`WriteError::Stopped`](crate::WriteError::Stopped), and so do later ones.
     ///
     /// # Cancel safety
     ///
@@ -30,17 +32,17 @@ impl Node {
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
-        let left = self.handle.left.get_or_init(|| {
-            let left = CancellationToken::new();
-            let done = left.clone().drop_guard();
+        let left = CancellationToken::new();
+        // Set before the task begins, which may stop the node at once: `stopped` must then wait.
+        if self.handle.left.set(left.clone()).is_ok() {
+            let done = left.drop_guard();
             let node = self.clone();
             self.engine().runtime.spawn(async move {
                 node.depart().await;
                 drop((node, done));
             });
-            left
-        });
-        left.cancelled().await;
+        }
+        self.handle.left.wait().cancelled().await;
         // The task has not run if the program has ended the node's runtime.
         self.engine().stop(StopReason::Left);
     }
@@ -50,6 +52,7 @@ impl Node {
         if engine.running.is_cancelled() {
             return;
         }
+        self.handle.strays.abandon_takers();
         if self.flush_while(HAND_OVER, || is_putting_back(&self.handle.strays)).await {
             tracing::error!("this node leaves before the values of dropped calls are back");
         }

@@ -5,11 +5,14 @@
 
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
-use crate::strays::{Stray, Strays, Taken};
+use crate::strays::{Stray, Strays, Taken, Taker};
 use crate::table::RawTable;
 use crate::timer;
+use parking_lot::Mutex;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, SystemTime};
 use tombolo_core::Refused;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
@@ -23,21 +26,52 @@ const KEPT: Duration = Duration::from_secs(60);
 
 type Operation = Pin<Box<dyn Future<Output = Result<AtomicResult, WriteError>> + Send>>;
 
-/// An operation that the node finishes if this is dropped.
-struct UnderWay<'a> {
-    table: &'a RawTable,
-    ops: &'a [AtomicOp],
+/// An operation that the node finishes if its caller is gone.
+struct UnderWay {
+    table: RawTable,
+    ops: Arc<[AtomicOp]>,
     expires: Option<SystemTime>,
-    operation: Option<Operation>,
+    /// The operation and the waker of its caller. `None` once it has ended or is a stray.
+    pending: Mutex<Option<(Operation, Waker)>>,
 }
 
-impl Drop for UnderWay<'_> {
+impl UnderWay {
+    fn poll(&self, context: &mut Context<'_>) -> Poll<Result<AtomicResult, WriteError>> {
+        let mut pending = self.pending.lock();
+        let Some((operation, waker)) = &mut *pending else {
+            return Poll::Ready(Err(WriteError::Stopped));
+        };
+        waker.clone_from(context.waker());
+        let result = ready!(operation.as_mut().poll(context));
+        *pending = None;
+        Poll::Ready(result)
+    }
+}
+
+/// Abandons an operation when its caller's future is dropped.
+struct Caller {
+    under_way: Arc<UnderWay>,
+    number: u64,
+}
+
+impl Drop for Caller {
     fn drop(&mut self) {
-        let Some(operation) = self.operation.take() else { return };
+        // In this order a leaving node finds the operation as a taker or as a stray.
+        self.under_way.abandon();
+        self.under_way.table.handle.strays.remove_taker(self.number);
+    }
+}
+
+impl Taker for UnderWay {
+    fn abandon(&self) {
+        let mut pending = self.pending.lock();
+        let Some((operation, caller)) = pending.take() else { return };
         let table = self.table.clone();
         let strays = Arc::clone(&table.handle.strays);
         let op = AtomicOp::new(&self.ops[0].key[..], self.ops[0].edit.clone());
         let (stray, mut result) = strays.add(table.shared.id, op);
+        drop(pending);
+        caller.wake();
         let expires = self.expires;
         self.table.engine().spawn(async move {
             match operation.await {
@@ -91,10 +125,11 @@ impl RawTable {
         let table = self.clone();
         let owned = Arc::clone(&ops);
         let operation = Box::pin(async move { table.first_result(&owned, ack, timeout).await });
-        let mut under_way = UnderWay { table: self, ops: &ops, expires, operation: None };
-        let result = under_way.operation.insert(operation).await;
-        under_way.operation = None;
-        result
+        let pending = Mutex::new(Some((operation as Operation, Waker::noop().clone())));
+        let under_way = Arc::new(UnderWay { table: self.clone(), ops, expires, pending });
+        let number = self.handle.strays.add_taker(Arc::clone(&under_way) as _);
+        let caller = Caller { under_way, number: number.ok_or(WriteError::Stopped)? };
+        poll_fn(|context| caller.under_way.poll(context)).await
     }
 
     /// Has the leader execute operations. Returns the result of the first, even if a slow node has

@@ -1,12 +1,12 @@
 //! Futures that are dropped while they hold something.
 
 use crate::backups::{file, options};
-use crate::common::{PATIENCE, builder, cluster, start, write};
+use crate::common::{PATIENCE, builder, cluster, start, until, write};
 use crate::executors::poll_once;
 use std::task::Poll;
 use std::time::Duration;
 use tombolo::backup::RestoreError;
-use tombolo::{Ack, Database};
+use tombolo::{Ack, Database, WriteError};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -81,6 +81,21 @@ async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has
         assert_eq!([table.get(&1), table.get(&2)], [Ok(Some(1)), Ok(Some(20))]);
         assert!(db.list::<u32>("one").remaining().is_some() && table.remaining(&1).is_some());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pop_that_outlives_its_node_leaves_its_element_in_the_list() {
+    let (nodes, _) = cluster(2).await;
+    let list = nodes[0].database("db").await.unwrap().list::<u32>("jobs");
+    let db = nodes[1].database("db").await.unwrap();
+    db.list::<u32>("jobs").push_back(&1).await.unwrap();
+    let late = db.with_ack(LATE.0, LATE.1).list::<u32>("jobs");
+    let mut pop = std::pin::pin!(late.pop_front());
+    assert!(poll_once(&mut pop).is_pending());
+    until("the element is taken", || list.range(..) == Ok(vec![])).await;
+    nodes[1].leave().await;
+    assert_eq!(list.range(..), Ok(vec![1]));
+    assert_eq!(pop.await, Err(WriteError::Stopped));
 }
 
 #[tokio::test(flavor = "multi_thread")]
