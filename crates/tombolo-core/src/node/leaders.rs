@@ -18,6 +18,7 @@ use crate::route::Standing;
 use crate::sync::Aim;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
 
 /// Milliseconds for which a leader waits for a silent sync with a peer whose links keep breaking.
 const STUCK: u64 = 1_000;
@@ -106,8 +107,7 @@ impl Leaders {
         table: TableId,
         asking: Asking,
     ) -> RequestId {
-        self.last_request += 1;
-        let id = RequestId { origin: cx.me(), number: self.last_request };
+        let id = self.new_id(cx);
         let Some(led) = self.tables.get_mut(&table) else {
             cx.effects.push(Effect::Answered { id, reply: Reply::Again, asked: None });
             return id;
@@ -118,6 +118,23 @@ impl Leaders {
         led.requests.add(now, id, asking, &mut cx.effects);
         self.want(cx, replication, now, table);
         id
+    }
+
+    pub(super) fn send_aside(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        table: TableId,
+        call: Arc<[u8]>,
+    ) {
+        let id = self.new_id(cx);
+        if let Some(led) = self.tables.get(&table) {
+            led.requests.send_aside(id, call, &mut cx.effects);
+        }
+    }
+
+    fn new_id(&mut self, cx: &Context<impl Tables>) -> RequestId {
+        self.last_request += 1;
+        RequestId { origin: cx.me(), number: self.last_request }
     }
 
     /// Makes the nodes choose a leader of `table`, unless they do so already.

@@ -12,6 +12,7 @@ use crate::message::{AtomicMessage, Message};
 use crate::route::Following;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, VecDeque};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// Milliseconds without a reply after which new requests wait for the answer to a probe. Also the
@@ -259,6 +260,22 @@ impl Requests {
         {
             self.queue.remove(at);
         }
+    }
+
+    /// Sends a call at once, however full the window is. It is not repeated, and gets no answer.
+    pub(super) fn send_aside(&self, id: RequestId, call: Arc<[u8]>, out: &mut Effects) {
+        let request = Request {
+            id,
+            floor: 0,
+            attempt: 1,
+            is_recall: false,
+            after: 0,
+            call,
+            copies: Some(1),
+            patience: 0,
+        };
+        let body = AtomicMessage::Request(request);
+        out.extend(self.way.as_ref().map(|way| way.send(self.table, body)));
     }
 
     /// Answers all requests, because their table is gone.

@@ -5,7 +5,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{Client, Server, strict_trio, trio, until};
+use crate::support::{Client, Server, pair, strict_trio, trio, until};
 use tombolo::{Ack, raw::Call};
 use tombolo_server::resp::Settings;
 
@@ -119,6 +119,27 @@ fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() 
     let dir = tempfile::tempdir().unwrap();
     let servers = strict_trio(dir.path(), Settings::default());
     only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
+}
+
+#[test]
+fn a_write_is_dropped_although_large_ones_of_other_clients_wait_behind_it() {
+    let servers = pair();
+    let [mut admin, mut killed, mut bystander] = [(); 3].map(|()| servers[1].connect());
+    let id = killed.call("client id");
+    pass_the_links(&servers);
+    while_busy(&servers, || {
+        killed.send("incr dropped\r\n");
+        pass_the_links(&servers);
+        let received = || servers[0].node.memory().clients;
+        let before = received();
+        bystander.command(&[&b"SET"[..], b"large", &vec![b'v'; 5 << 20]]);
+        until("the leader has it", || received() > before + (4 << 20));
+        admin.ask(&format!("client kill id {id}"), ":1|");
+        killed.expect_end();
+        pass_the_links(&servers);
+    });
+    bystander.expect("+OK\r\n");
+    admin.ask("keys *", "*1|$5|large|");
 }
 
 #[test]

@@ -10,9 +10,6 @@ use std::time::Duration;
 use tombolo_core::{Asking, Reply, RequestId, TableId};
 use tombolo_data::Call;
 
-/// Milliseconds for which the withdrawal of a request waits for a leader.
-const WITHDRAWAL_WAITS: u32 = 5_000;
-
 /// Guard of a request without an answer. If its caller goes away, this node neither executes nor
 /// repeats the request. Another leader is told to drop it, but may have begun it by then.
 struct UnderWay<'a> {
@@ -33,12 +30,10 @@ impl Engine {
     /// Tells the leader to drop a request that may wait there. Nobody waits for the reply.
     async fn withdraw(self: Arc<Self>, table: TableId, id: RequestId) {
         let Some(table) = self.table(table) else { return };
-        let call = Call::withdrawal(id.number);
-        let asking =
-            Asking { call, copies: Some(1), timeout: WITHDRAWAL_WAITS, after: table.written() };
         table.congestion().eased().await;
         let mut node = self.node.lock_for(Some(&table));
-        let (_, effects) = node.request(steady(), table.id, asking);
+        // As a request it could wait behind others, and those behind the one to drop.
+        let effects = node.send_aside(table.id, Call::withdrawal(id.number));
         self.carry_out(&node, effects);
         self.mesh.schedule_flush();
     }

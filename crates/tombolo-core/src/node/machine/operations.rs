@@ -7,6 +7,7 @@ use crate::id::TableId;
 use crate::node::event::Effect;
 use crate::node::host::Tables;
 use crate::time::Millis;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl<T: Tables> Node<T> {
@@ -26,6 +27,13 @@ impl<T: Tables> Node<T> {
     /// may still be.
     pub fn give_up(&mut self, table: TableId, id: RequestId) {
         self.leaders.give_up(table, id);
+    }
+
+    /// Sends the leader of `table` a call that writes nothing, ahead of the requests that wait
+    /// here. It is sent once, or not at all if there is no leader, and gets no answer.
+    pub fn send_aside(&mut self, table: TableId, call: Arc<[u8]>) -> Vec<Effect> {
+        self.leaders.send_aside(&mut self.cx, table, call);
+        self.cx.effects.take()
     }
 
     /// Makes a node that has not joined go on as with [`BeginRule::at_once`](crate::BeginRule),
