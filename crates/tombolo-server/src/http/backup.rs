@@ -61,8 +61,8 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
 }
 
 /// Makes the keys of a backup equal to it. A dry run only reports what that would change.
-pub(super) async fn restore(Extension(caller): Extension<Caller>, request: Request) -> Answer {
-    let state = &caller.state;
+pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
+    let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
     let _place = state.restores.take()?;
     // The settings go with the declarations of the tables, which a restore does not change.
@@ -74,6 +74,8 @@ pub(super) async fn restore(Extension(caller): Extension<Caller>, request: Reque
     if users_kept {
         spared.push(USERS.to_owned());
     }
+    let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
+    let mut is_replaced = false;
     let mut restore = state.node.restore(RestoreOptions { only: table, spared, dry_run, exact });
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
@@ -82,10 +84,17 @@ pub(super) async fn restore(Extension(caller): Extension<Caller>, request: Reque
         let frame = frame.map_err(|error| bad(format!("the backup did not arrive: {error}")))?;
         advance();
         // Frames without data are trailers, which a backup does not have.
-        if let Ok(bytes) = frame.into_data() {
-            restore.feed(&bytes).await.map_err(restore_error)?;
-            share.hold(restore.held());
+        let Ok(bytes) = frame.into_data() else { continue };
+        if !is_replaced {
+            caller.follow_user()?;
         }
+        restore.feed(&bytes).await.map_err(restore_error)?;
+        // A restore goes on if it has itself replaced its user.
+        is_replaced |= may_replace_users && caller.follow_user().is_err();
+        share.hold(restore.held());
+    }
+    if !is_replaced {
+        caller.follow_user()?;
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;

@@ -2,7 +2,8 @@
 
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use serde::Serialize;
+use serde::ser::SerializeStruct;
+use serde::{Serialize, Serializer};
 use tombolo_data::{CollectionType, Member, Members, Stream, StreamEntry, StreamId};
 
 use super::given::required;
@@ -29,18 +30,24 @@ struct Page {
 }
 
 /// The beginning of a name or a value, with its whole size.
-#[derive(Serialize)]
 struct Cell {
-    text: String,
-    base64: String,
+    shown: Vec<u8>,
     bytes: usize,
+}
+
+impl Serialize for Cell {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut cell = serializer.serialize_struct("Cell", 3)?;
+        cell.serialize_field("text", &String::from_utf8_lossy(&self.shown))?;
+        cell.serialize_field("base64", &BASE64_STANDARD.encode(&self.shown))?;
+        cell.serialize_field("bytes", &self.bytes)?;
+        cell.end()
+    }
 }
 
 fn cell(whole: impl AsRef<[u8]>) -> Cell {
     let whole = whole.as_ref();
-    let shown = &whole[..whole.len().min(BEGINNING)];
-    let text = String::from_utf8_lossy(shown).into_owned();
-    Cell { text, base64: BASE64_STANDARD.encode(shown), bytes: whole.len() }
+    Cell { shown: whole[..whole.len().min(BEGINNING)].to_vec(), bytes: whole.len() }
 }
 
 pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
@@ -58,7 +65,10 @@ pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
         CollectionType::Stream => of_stream(&members.into(), cursor),
         _ => by_rank(&members, cursor),
     };
-    Ok(response::ok(&page.ok_or_else(|| bad("the cursor is not one of this collection"))?))
+    let page = page.ok_or_else(|| bad("the cursor is not one of this collection"))?;
+    let mut share = caller.budget.share(0);
+    share.reserve(page.rows.iter().flatten().map(|cell| &cell.shown[..]))?;
+    Ok(share.work(|| response::ok(&page)))
 }
 
 /// Returns the page that begins at the rank `cursor`, or `None` if that is no number.

@@ -149,6 +149,47 @@ fn no_route_makes_an_answer_that_the_budget_has_no_room_for() {
 }
 
 #[test]
+fn a_page_of_many_short_texts_is_refused_before_it_is_made() {
+    let (server, mut admin) = server();
+    admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
+    let mut entry: Vec<&[u8]> = vec![b"xadd", b"k", b"*"];
+    entry.extend([&[0; 1_000][..]; 64]);
+    for _ in 0..50 {
+        admin.command(&entry);
+        admin.reply();
+    }
+    admin.ask("config set maxmemory 1", "+OK|");
+    let answer = answer(&server, "GET /api/v1/record/members?table=default&key=k");
+    assert!(answer.contains("more memory"), "{answer:.200}");
+}
+
+#[test]
+fn a_restore_ends_when_its_user_is_deleted() {
+    for table in ["default", "tombolo:users"] {
+        let (server, mut admin) = server();
+        admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");
+        admin.ask("set k old", "+OK|");
+        let mut answer = Vec::new();
+        let mut backup = open(&server, "GET /api/v1/backup");
+        backup.stream.read_to_end(&mut answer).unwrap();
+        let file = &answer[answer.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
+        admin.ask("set k new", "+OK|");
+        let mut restore = Client { stream: TcpStream::connect(server.http).unwrap() };
+        restore.send(format!(
+            "POST /api/v1/restore?table={table} HTTP/1.1\r\nAuthorization: Bearer ada:pw\r\n\
+             Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            file.len()
+        ));
+        restore.expect("HTTP/1.1 100 Continue\r\n\r\n");
+        admin.ask("acl deluser ada", ":1|");
+        restore.send(file);
+        assert!(restore.line().contains("403"));
+        admin.ask("get k", "$3|new|");
+        admin.ask("acl users", "*1|$7|default|");
+    }
+}
+
+#[test]
 fn streams_that_nobody_reads_count_for_the_budget() {
     let (server, mut admin) = server();
     admin.ask("acl setuser ada on >pw ~* &* +@all", "+OK|");

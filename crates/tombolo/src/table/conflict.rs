@@ -13,6 +13,9 @@ use tombolo_core::{Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome};
 use tombolo_data::{Aspect, StreamEntry, StreamPart, Subject, Transaction, stored};
 use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
 
+/// Bytes of values at which a list of undecided keys ends. They are copied under the table's lock.
+const UNDECIDED_BYTES: usize = 16 << 20;
+
 /// Decision about a key in conflict, for [`RawTable::resolve`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice<'a> {
@@ -136,29 +139,31 @@ impl RawTable {
     }
 
     /// Returns at most `most` of the keys that the policy leaves undecided. They wait for a write
-    /// or for [`RawTable::resolve`].
+    /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
     pub fn undecided(&self, most: usize) -> Vec<Undecided> {
         let writers = self.writers();
         let mut all: Vec<Undecided> = Vec::new();
+        let mut bytes = 0;
         for part in self.parts() {
             part.with(|machine| {
                 // No fragment returns more than it is asked for, so the difference cannot
                 // underflow.
-                let open = machine.undecided(&[], most - all.len());
-                all.extend(open.into_iter().map(|open| {
-                    Undecided {
+                for open in machine.undecided(&[], most - all.len()) {
+                    if bytes >= UNDECIDED_BYTES {
+                        return;
+                    }
+                    let siblings = machine.visible(&open.key, now());
+                    bytes +=
+                        siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
+                    all.push(Undecided {
                         table: self.name().to_owned(),
                         key_text: self.key_text(&open.key),
                         since: moment(open.since),
                         cause: open.cause.into(),
-                        siblings: machine
-                            .visible(&open.key, now())
-                            .iter()
-                            .map(|entry| writers.event(&open.key, entry))
-                            .collect(),
+                        siblings: siblings.iter().map(|it| writers.event(&open.key, it)).collect(),
                         key: open.key.into(),
-                    }
-                }));
+                    });
+                }
             });
         }
         all
