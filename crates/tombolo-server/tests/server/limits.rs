@@ -347,6 +347,19 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads() {
 }
 
 #[test]
+fn a_client_may_send_a_whole_pipeline_behind_a_command_that_blocks() {
+    const ROUNDS: usize = 400;
+    let server = Server::start(Settings::default());
+    let mut client = server.connect();
+    client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.send("blpop jobs 0\r\n");
+    (0..ROUNDS).for_each(|_| client.command(&[b"SET", b"k", &[b'v'; 100_000]]));
+    server.connect().ask("rpush jobs a", ":1|");
+    assert_eq!(client.reply()[1], "a");
+    (0..ROUNDS).for_each(|_| client.expect("+OK\r\n"));
+}
+
+#[test]
 fn a_command_that_arrives_while_the_last_reply_is_blocked_is_executed() {
     let (_server, mut client) = crate::support::server();
     let value = vec![b'v'; 16 << 20];

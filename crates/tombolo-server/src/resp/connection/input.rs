@@ -15,11 +15,21 @@ use crate::resp::clients::registry::ClientInfo;
 use crate::resp::shared::{Counters, Shared};
 use crate::socket::Socket;
 
-/// Bytes of further commands that a blocked connection reads, to find the end of its input.
-const READ_AHEAD: usize = 1 << 20;
+/// Bytes of waiting commands at which a client is disconnected, as in Redis.
+pub(super) const MOST_AHEAD: usize = 1 << 30;
 
-/// Interval at which a blocked connection with more input than that looks for its end.
+/// Bytes of waiting commands that every budget has room for.
+const LITTLE: usize = 1 << 20;
+
+/// Interval at which a blocked connection that reads no further looks for the end of its input.
 const LOOK: Duration = Duration::from_millis(10);
+
+/// Returns the bytes of further commands that a connection takes in while it waits. A client that
+/// sends more is held back.
+pub(super) fn read_ahead(shared: &Shared) -> usize {
+    let reserved = shared.node.memory().reserved_for_clients.unwrap_or(u64::MAX);
+    MOST_AHEAD.min(reserved as usize) / 8
+}
 
 /// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
 pub(super) async fn hung_up(
@@ -30,7 +40,8 @@ pub(super) async fn hung_up(
 ) -> io::Error {
     let before = buffer.held();
     let mut account = None;
-    while buffer.unread().len() < READ_AHEAD {
+    // Most blocked clients send nothing, and need no look at the memory.
+    while buffer.unread().len() < LITTLE || buffer.unread().len() < read_ahead(shared) {
         match poll_fn(|context| poll_receive(stream, buffer, &shared.counters, context)).await {
             Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
             Err(error) => return error,

@@ -10,12 +10,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::input::poll_receive;
+use super::input::{MOST_AHEAD, poll_receive, read_ahead};
 use super::stall::Stall;
 use super::{Connection, REPLY_LIMIT};
-
-/// Bytes of waiting commands at which a client is disconnected, as in Redis.
-const MOST_AHEAD: usize = 1 << 30;
 
 /// Time without a read after which a client is taken to wait for the end of its own write.
 const DEAF_AFTER: Duration = Duration::from_secs(2);
@@ -77,8 +74,7 @@ impl Connection {
         let deaf_at = *writing.blocked.get_or_insert_with(Instant::now) + DEAF_AFTER;
         let is_deaf = Instant::now() >= deaf_at;
         // A client that only sends faster than it reads is held back, and keeps its connection.
-        let reserved = shared.node.memory().reserved_for_clients.unwrap_or(u64::MAX);
-        let is_little = read_buffer.unread().len() < MOST_AHEAD.min(reserved as usize) / 8;
+        let is_little = read_buffer.unread().len() < read_ahead(shared);
         let reads = (is_little || is_deaf) && session.login.is_done && !writing.has_input_ended;
         let ready = poll_fn(|context| match stream.tcp().poll_write_ready(context) {
             writable if writable.is_ready() || !reads => writable.map_ok(|()| None),
