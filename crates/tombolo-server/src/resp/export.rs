@@ -1,6 +1,6 @@
 //! Exports: the numbered databases at one moment, as a data file of Redis (RDB).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::sync::Arc;
 
@@ -121,15 +121,10 @@ impl Export {
         let mut file = rdb::Writer::new(&mut *sink, dialect);
         file.aux("redis-ver", REDIS_VERSION)?;
         file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
+        let libraries = self.loadable_libraries()?;
         self.left_out.iter().try_for_each(|note| file.aux(LEFT_OUT, note))?;
-        if let Some(mut libraries) = self.libraries {
-            let library = |name: &[u8], value: &Value<'_>| match value {
-                Value::String(record) => {
-                    file.library(name, &Loaded::parse(name, record.bytes()).source)
-                }
-                _ => Ok(()),
-            };
-            write_keys(&mut libraries, usize::MAX, library)?;
+        for Loaded { library, source } in libraries {
+            file.library(library.name.as_bytes(), &source)?;
         }
         while let Some((number, mut capture)) = self.databases.pop_front() {
             if write_keys(&mut capture, KEYS, |name, value| file.key(number, name, value))? {
@@ -138,6 +133,33 @@ impl Export {
         }
         file.finish()?;
         sink.write_all(mark.as_bytes())
+    }
+
+    /// Returns libraries of which no two have a function of one name. Two nodes may have loaded
+    /// such libraries at once, and Redis would not start from them. As in `FCALL`, the last name
+    /// wins.
+    fn loadable_libraries(&mut self) -> io::Result<Vec<Loaded>> {
+        let mut all = Vec::new();
+        if let Some(mut capture) = self.libraries.take() {
+            write_keys(&mut capture, usize::MAX, |name, value| {
+                if let Value::String(record) = value {
+                    all.push(Loaded::parse(name, record.bytes()));
+                }
+                Ok(())
+            })?;
+        }
+        all.sort_by(|one, other| other.library.name.cmp(&one.library.name));
+        let mut taken = BTreeSet::new();
+        all.retain(|Loaded { library, .. }| {
+            let names = || library.functions.iter().map(|it| it.name.to_ascii_lowercase());
+            let Some(name) = names().find(|name| taken.contains(name)) else {
+                taken.extend(names());
+                return true;
+            };
+            self.left_out.push(format!("library {}: another one has {name} too", library.name));
+            false
+        });
+        Ok(all)
     }
 }
 

@@ -120,6 +120,24 @@ fn an_export_has_every_type_database_and_library_and_names_what_it_lacks() {
 }
 
 #[test]
+fn of_two_libraries_with_one_function_an_export_has_one_and_names_the_other() {
+    let servers = pair();
+    let other = LIBRARY.replace("shop", "bank");
+    cut(&servers);
+    for (server, library) in servers.iter().zip([LIBRARY, &other]) {
+        let mut client = server.connect();
+        client.command(&[b"function", b"load", library.as_bytes()]);
+        client.reply();
+    }
+    heal(&servers);
+    let mut client = servers[0].connect();
+    until("it has both", || client.call("function list").as_array().unwrap().len() == 2);
+    let content = export(&mut client);
+    assert_eq!(content.libraries, [LIBRARY.as_bytes()]);
+    assert_eq!(content.left_out, ["library bank: another one has one too"]);
+}
+
+#[test]
 fn an_export_is_of_one_moment_and_writers_do_not_wait_for_its_reader() {
     let (server, mut writer) = server();
     fill(&mut writer, 'a');
