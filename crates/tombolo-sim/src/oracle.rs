@@ -245,8 +245,8 @@ pub struct Truth {
     /// For each peer, the sequence number up to which the peer was verified to have this process's
     /// writes.
     pub held_up_to: BTreeMap<Incarnation, u64>,
-    /// The time since which ops or complete responses have waited without a break (rule 16).
-    pub waits_since: Option<u64>,
+    /// The time since which each op of a peer, or its complete response, has waited (rule 16).
+    pub waits_since: BTreeMap<(Incarnation, Option<Dot>), u64>,
     /// True from the moment that such a wait reaches its limit, until the table has caught up.
     pub has_waited_out: bool,
     /// True after the first complete sync.

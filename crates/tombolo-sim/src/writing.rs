@@ -157,6 +157,9 @@ impl World {
         if self.config.database && cause != Cause::Client {
             self.note_freed(&dots);
         }
+        if self.config.database && cause == Cause::Overtaken {
+            self.note_overtaken(&dots);
+        }
         dots
     }
 

@@ -22,6 +22,8 @@ pub(crate) struct Before {
     knew: Vec<Known>,
     /// The keys of the records that make what is shown, without lifetimes.
     needed: BTreeSet<Vec<u8>>,
+    /// The time of the commit. A long transaction has an earlier one.
+    now: u64,
     /// Memory of the table's records, in bytes.
     bytes: usize,
     /// The shortage of memory on the executing node, or on the client's node if that is worse.
@@ -59,10 +61,9 @@ impl World {
                 parts.filter(|part| part.role.of().map(|of| of as u8) == Some(item.of as u8));
             parts.map(|part| part.to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
-        // A key that has expired while a long transaction ran is a leftover at the commit.
-        let alive = shown.content.keys.iter().filter(|(_, item)| item.at(now).is_some());
         Before {
-            needed: alive.flat_map(records).collect(),
+            needed: shown.content.keys.iter().flat_map(records).collect(),
+            now,
             shown,
             streams: StreamsBefore { shown: self.streams_at(process, time), time, has_run },
             knew: self.knowledge(process),
@@ -98,14 +99,14 @@ impl World {
             return;
         }
         self.keys_of(work).iter().for_each(|key| self.clients.history.note_gaps(key, &before.knew));
-        let (freed, evictions): (Vec<_>, Vec<_>) =
-            packets.into_iter().partition(|dots| self.frees_only(&before, dots));
-        self.note_freed(&freed.concat());
-        self.note_freed_early(process, &freed.concat());
-        let evictions = evictions.concat();
         let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
         let mut model = before.shown.content.clone();
         let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
+        let (freed, evictions): (Vec<_>, Vec<_>) =
+            packets.into_iter().partition(|dots| self.frees_only(&before, &model, dots));
+        self.note_freed(&freed.concat());
+        self.note_freed_early(process, &freed.concat());
+        let evictions = evictions.concat();
         let mut checked = self.judge_evictions(process, work, &before, &model, &evictions);
         checked = checked.and_then(|()| match ending {
             Ending::Executed { answer, .. } => {
@@ -225,6 +226,14 @@ impl World {
         self.clients.history.freed(&commits);
     }
 
+    /// Records that the writes `dots` have deleted renewals whose values a client had deleted.
+    pub(crate) fn note_overtaken(&mut self, dots: &[Dot]) {
+        let commits = self.commits_replaced_by(dots);
+        self.keys_written(dots)
+            .iter()
+            .for_each(|key| self.clients.history.overtaken(key, &commits));
+    }
+
     /// Records that the writes `dots` have not waited for stability.
     pub(super) fn note_freed_early(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
@@ -241,12 +250,20 @@ impl World {
         self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
     }
 
-    /// Tests if the writes `dots`, which made room, replace no record that readers saw.
-    fn frees_only(&self, before: &Before, dots: &[Dot]) -> bool {
+    /// Tests if the writes `dots`, which made room, replace no record that readers see. `after` is
+    /// the content with the transaction's writes.
+    fn frees_only(&self, before: &Before, after: &Content, dots: &[Dot]) -> bool {
+        // A key may have expired while a long transaction ran, unless that has renewed it.
+        let has_expired = |record: &[u8]| {
+            let key = self.clients.workload.key_in(record);
+            let mut items =
+                [&before.shown.content, after].into_iter().flat_map(|it| it.keys.get(&key));
+            items.all(|item| item.at(before.now).is_none())
+        };
         // A clear marker is a new record, but removes members all the same.
         let clears = |key: &[u8]| Subject::of(key).aspect == Aspect::Cleared;
         let mut keys = dots.iter().map(|dot| &*self.op(*dot).key);
-        keys.all(|key| !before.needed.contains(key) && !clears(key))
+        keys.all(|key| (!before.needed.contains(key) || has_expired(key)) && !clears(key))
     }
 
     /// Checks that the ledger has each member that the upkeep has deleted by the writes `dots`,

@@ -12,9 +12,10 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     let log = view.log;
     let deletes = log.newest_first(&op.key).filter(|op| op.value.is_none());
     let by_clients = deletes.filter(|op| matches!(op.cause, Cause::Client | Cause::Upkeep));
-    let deleted: Vec<Option<(Stamp, Dot)>> =
-        by_clients.flat_map(|op| &op.replaces).map(|dot| written(log, *dot)).collect();
-    match op.replaces.iter().find(|renewal| !deleted.contains(&written(log, **renewal))) {
+    let deleted: Vec<(Stamp, Dot)> =
+        by_clients.flat_map(|op| &op.replaces).filter_map(|dot| written(log, *dot)).collect();
+    let is_deleted = |renewal: Dot| written(log, renewal).is_some_and(|it| deleted.contains(&it));
+    match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
         Some(renewal) => {
             let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
             Err(view.violation("only deleted values overtake their renewals", text))
@@ -27,10 +28,10 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 /// followed back to the newest visible value that it replaced.
 fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
-    // The outcome of a sum renews its last increment, and not a reset beside that.
-    let is_reset = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).is_removal(value));
+    // A merged sum renews its last increment, and not a reset beside that.
+    let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
-    let renewed = replaced.filter(|it| op.cause != Cause::Resolution || !is_reset(it));
+    let renewed = replaced.filter(|it| !counts(op) || counts(it));
     let is_visible = |it: &Op| it.expires.is_none_or(|at| op.stamp.millis() < at);
     match op.mark.original {
         Some(_) => renewed.map(|it| (is_visible(it), written(log, it.dot))).max()?.1,

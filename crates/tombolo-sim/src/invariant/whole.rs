@@ -49,15 +49,18 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 /// writes that they follow are delayed for too long.
 pub(super) fn note_waits(world: &mut World, process: usize, table: TableId) {
     let me = &mut world.procs[process];
-    let waits = me.look(table, |t| {
-        t.waiting_ops().next().is_some() || t.contacts().any(|(peer, _)| t.is_finishing(peer))
+    let waits: Option<Vec<_>> = me.look(table, |t| {
+        let responses = t.contacts().map(|(peer, _)| peer).filter(|peer| t.is_finishing(*peer));
+        let ops = t.waiting_ops().map(|(peer, dot)| (peer, Some(dot)));
+        ops.chain(responses.map(|peer| (peer, None))).collect()
     });
     let is_catching_up = me.look(table, |t| t.is_catching_up()) == Some(true);
     let truth = me.truth.entry(table).or_default();
-    let since = truth.waits_since.unwrap_or(world.now);
+    let before = std::mem::take(&mut truth.waits_since);
     truth.has_waited_out &= is_catching_up;
-    truth.has_waited_out |= world.now - since >= SYNC_INTERVAL / 4;
-    truth.waits_since = (waits == Some(true)).then_some(since);
+    truth.has_waited_out |= before.values().any(|since| world.now - since >= SYNC_INTERVAL / 4);
+    let since = |wait| (wait, before.get(&wait).copied().unwrap_or(world.now));
+    truth.waits_since = waits.into_iter().flatten().map(since).collect();
 }
 
 /// Tests if the value of `op` is missing, although it was not cleared, and neither its time nor its

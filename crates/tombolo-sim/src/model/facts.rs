@@ -55,6 +55,8 @@ pub(super) struct Fact {
     may_be_removed: bool,
     /// True if the upkeep of some node may have freed the fact.
     pub(super) may_be_freed: bool,
+    /// True if a node may have deleted a renewal of the fact, because a client had deleted the fact.
+    pub(super) was_overtaken: bool,
     /// True if a writer had the fact beside one of a type that comes first, because it lacked a
     /// write between the two.
     is_hidden_by_gap: bool,
@@ -145,6 +147,7 @@ impl Facts {
             removed_by: None,
             may_be_removed: false,
             may_be_freed: false,
+            was_overtaken: false,
             is_hidden_by_gap: false,
         };
         match effect {
@@ -317,10 +320,24 @@ impl Facts {
 
     /// Tests if concurrent writes have put the fact beside one of a type that comes first.
     fn is_hidden(&self, commits: &[Commit], fact: &Fact) -> bool {
+        self.is_hidden_by(commits, fact, |_| true)
+    }
+
+    /// Tests if the fact may have lost against such a type. A renewal that is overtaken hides it
+    /// only for a moment, and must not cost it.
+    fn may_have_lost(&self, commits: &[Commit], fact: &Fact) -> bool {
+        let latest = commits[fact.by].latest;
+        self.is_hidden_by(commits, fact, |it| {
+            !it.was_overtaken || self.may_expire(commits, it, latest)
+        })
+    }
+
+    /// Does the same as [`Facts::is_hidden`]. Of earlier facts, only a renewal that `lasts` counts.
+    fn is_hidden_by(&self, commits: &[Commit], fact: &Fact, lasts: impl Fn(&Fact) -> bool) -> bool {
         let meets = |other: &Fact| {
             are_concurrent(commits, fact.by, other.by)
                 || self.is_renewed_beside(commits, fact, other)
-                || self.is_renewed_beside(commits, other, fact)
+                || self.is_renewed_beside(commits, other, fact) && lasts(other)
         };
         self.all.iter().any(|other| other.of < fact.of && meets(other))
     }
@@ -382,7 +399,7 @@ impl Facts {
         let is_open = reader.knows[fact.by] != Known::Wholly
             || !self.is_untouched(commits, fact, reader.latest)
             || fact.may_be_freed
-                && (self.is_hidden(commits, fact) || self.is_outranked(commits, fact));
+                && (self.may_have_lost(commits, fact) || self.is_outranked(commits, fact));
         if is_open { Verdict::Open } else { Verdict::Stays }
     }
 }

@@ -71,6 +71,12 @@ impl History {
         facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.may_be_freed = true);
     }
 
+    /// Records that a delete has overtaken the renewals of what these transactions wrote to a key.
+    pub(crate) fn overtaken(&mut self, key: &str, commits: &BTreeSet<usize>) {
+        let facts = self.keys.get_mut(key).into_iter().flat_map(|key| &mut key.facts.all);
+        facts.filter(|fact| commits.contains(&fact.by)).for_each(|fact| fact.was_overtaken = true);
+    }
+
     /// Records that a lifetime or a reset of a key was deleted, perhaps before it was stable.
     pub(crate) fn lost_marker(&mut self, key: &str) {
         let key = self.keys.entry(key.to_string()).or_default();

@@ -57,7 +57,8 @@ struct Entry {
 struct Key {
     entries: Vec<Entry>,
     waived: Vec<(At, String, RangeInclusive<Id>)>,
-    delivered: Vec<(At, String, Id)>,
+    /// The deliveries, each with the transaction that made it. For a copy that is an earlier one.
+    delivered: Vec<(At, String, Id, usize)>,
     /// The other events that the checks need.
     events: Vec<(At, Event)>,
     /// The transactions that wrote the key.
@@ -108,7 +109,7 @@ impl StreamHistory {
                 }
                 Event::Copy(from, entries) => self.copy(at, &from, name, entries, latest),
                 Event::Waive(group, ids) => key.waived.push((at, group, ids)),
-                Event::Deliver(group, id) => key.delivered.push((at, group, id)),
+                Event::Deliver(group, id) => key.delivered.push((at, group, id, by)),
                 Event::Other => {}
                 event => key.events.push((at, event)),
             }
@@ -131,7 +132,7 @@ impl StreamHistory {
         let waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
         let delivered: Vec<_> =
-            source.delivered.iter().map(|it| (end, it.1.clone(), it.2)).collect();
+            source.delivered.iter().map(|it| (end, it.1.clone(), it.2, it.3)).collect();
         let has_forked = !self.is_serial(from, &writing.knew, latest);
         let key = self.keys.entry(to.to_string()).or_default();
         key.entries.extend(copied);
@@ -294,8 +295,8 @@ impl StreamHistory {
         // A group that is created or moved delivers again what was waived before.
         let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
         let was_delivered = |id: &Id| {
-            let mut all = key.delivered.iter().filter(|(_, by, of)| by == group && of == id);
-            all.any(|(at, ..)| counts(*at) && self.may_lack_record(witness, key, *at))
+            let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
+            all.any(|(at, .., made)| counts(*at) && self.may_lack_record(witness, key, *at, *made))
         };
         let is_done = |id: &Id| {
             delivered.contains(id)
@@ -316,14 +317,15 @@ impl StreamHistory {
     }
 
     /// Tests if a `delivery` may have ended although no client has seen it pending: its record was
-    /// lost with its leader (rule 16), or deleted by a node that did not have the group yet.
-    fn may_lack_record(&self, witness: &Witness, key: &Key, delivery: At) -> bool {
+    /// lost with the leader of the transaction that `made` it (rule 16), or deleted by a node that
+    /// did not have the group yet.
+    fn may_lack_record(&self, witness: &Witness, key: &Key, delivery: At, made: usize) -> bool {
         let deletes = |(at, event): &(At, Event)| {
             *event == Event::Delete
                 && self.writings[at.by].has_holes
                 && self.knew(*at, delivery) > Known::No
         };
-        witness.has_lost || key.events.iter().any(deletes)
+        witness.has_lost && witness.knows[made] != Known::Wholly || key.events.iter().any(deletes)
     }
 
     /// Checks at the end that a stream has counted each entry once.
