@@ -67,6 +67,12 @@ pub trait Store {
         None
     }
 
+    /// Returns true if the record with this key may hide others from readers, as the expiry of a
+    /// collection does. A sync removes such a record after all others (rule 4d).
+    fn may_hide_others(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Restricts readers to the records of these owners; `None` shows all records. This affects
     /// only concurrent readers: the table's own steps track the owners themselves.
     fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}

@@ -88,6 +88,10 @@ impl Store for SimStore {
         self.shipped.is_cleared(key, entry)
     }
 
+    fn may_hide_others(&self, key: &[u8]) -> bool {
+        self.shipped.may_hide_others(key)
+    }
+
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
         self.shipped.take_cleared()
     }

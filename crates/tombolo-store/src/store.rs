@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store, VersionVector};
 use tombolo_data::Arrivals;
-use tombolo_data::encoding::{PartKey, RESERVED, Reach};
+use tombolo_data::encoding::{PartKey, RESERVED, Reach, Role};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -510,6 +510,10 @@ impl Store for ConcurrentStore {
 
     fn is_cleared(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
         PartKey::parse(key).is_some_and(|part| self.records.collections.is_cleared(part, entry))
+    }
+
+    fn may_hide_others(&self, key: &[u8]) -> bool {
+        PartKey::parse(key).is_some_and(|part| part.role == Role::Lifetime)
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {

@@ -7,6 +7,9 @@ use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
+/// Number of the events that come last which one step returns.
+const LAST_AT_ONCE: usize = 1_024;
+
 /// The search for events that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
     /// The live dots of the responder at the start of its response (the capture).
@@ -16,6 +19,8 @@ pub(super) struct Removals {
     dead: Dots,
     /// The dead dots that the walk has found. They stay live while their removal waits.
     found: Dots,
+    /// The found events that [may hide others](Store::may_hide_others), and so come last.
+    last: Vec<Dead>,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<u64>,
 }
@@ -30,7 +35,14 @@ pub(super) struct Dead {
 
 impl Removals {
     pub(super) fn new(live: Vec<LiveSet>, removed_ahead: Vec<Dot>) -> Removals {
-        Removals { live, removed_ahead, dead: Dots::new(), found: Dots::new(), next: Some(0) }
+        Removals {
+            live,
+            removed_ahead,
+            dead: Dots::new(),
+            found: Dots::new(),
+            last: Vec::new(),
+            next: Some(0),
+        }
     }
 
     /// Returns true once the first step was done.
@@ -71,8 +83,13 @@ impl Removals {
             self.next = Some(0);
         }
         debug_assert!(self.dead.values().all(|dots| !dots.is_empty()), "the search can end");
-        let from = self.next.filter(|_| !self.dead.is_empty())?;
-        Some(self.walk(from, replica))
+        let Some(from) = self.next.filter(|_| !self.dead.is_empty()) else {
+            let rest = self.last.len().saturating_sub(LAST_AT_ONCE);
+            return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
+        };
+        let mut found = self.walk(from, replica);
+        self.last.extend(found.extract_if(.., |it| replica.store().may_hide_others(&it.key)));
+        Some(found)
     }
 
     /// The live dots that the responder says are dead: covered by its `seen` and not live at the

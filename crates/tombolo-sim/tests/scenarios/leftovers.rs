@@ -105,3 +105,16 @@ fn a_clear_marker_beyond_the_budget_stays_until_its_members_have_arrived() {
     );
     scenario(3, &story);
 }
+
+/// Node 1 is paused, and so keeps the expired members that node 0 frees.
+#[test]
+fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
+    for key in ["k0", "k1", "k2", "k3"] {
+        across_a_split(
+            0,
+            &format!("send 0 SADD {key} a b c d ; PEXPIREAT {key} +200"),
+            "pause 1 \n wait 300 \n records 0 0 \n unpause 1",
+            "records 1 0",
+        );
+    }
+}

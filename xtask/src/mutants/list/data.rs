@@ -345,6 +345,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
+        name: "store: a sync removes a lifetime before the members that it hides",
+        seeds: 0,
+        file: "store.rs",
+        right: "part.role == Role::Lifetime",
+        wrong: "part.role == Role::Cleared",
+    },
+    Mutant {
         name: "store: a sum is as new as a reset beside it",
         seeds: 0,
         file: "collections/spread.rs",
