@@ -20,10 +20,10 @@ impl Node {
     /// Every call returns only when all that is done. A node that [had to stop](StopReason) does
     /// none of it.
     ///
-    /// Leaving takes two seconds at most, or 16 s if the node has writes that no other node has.
-    /// That can happen right after a split. It also waits until the values of dropped pops are
-    /// back, and until its published messages have arrived, for at most 15 s each. Pops that have
-    /// not returned yet count as dropped. They fail with
+    /// Leaving takes two seconds at most, or 17 s if the node has writes that no other node has, or
+    /// published messages that have not arrived. That can happen right after a split. Before that,
+    /// it waits for at most 15 s until the values of dropped pops are back. Pops that have not
+    /// returned yet count as dropped. They fail with
     /// [`WriteError::Stopped`](crate::WriteError::Stopped), and so do later ones.
     ///
     /// # Cancel safety
@@ -57,8 +57,11 @@ impl Node {
             tracing::error!("this node leaves before the values of dropped calls are back");
         }
         self.handle.strict.hand_over().await;
+        let begun = tokio::time::Instant::now();
         self.hand_over().await;
-        if self.flush_while(HAND_OVER, || engine.topics.is_delivering()).await {
+        // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
+        let left = HAND_OVER.saturating_sub(begun.elapsed());
+        if self.flush_while(left, || engine.topics.is_delivering()).await {
             tracing::warn!("this node leaves before its published messages have arrived");
         }
         let linked = engine.mesh.links();

@@ -51,14 +51,17 @@ impl UnderWay {
 /// Abandons an operation when its caller's future is dropped.
 struct Caller {
     under_way: Arc<UnderWay>,
-    number: u64,
+    /// The number as a taker. `None` if a leaving node could put nothing back.
+    number: Option<u64>,
 }
 
 impl Drop for Caller {
     fn drop(&mut self) {
         // In this order a leaving node finds the operation as a taker or as a stray.
         self.under_way.abandon();
-        self.under_way.table.handle.strays.remove_taker(self.number);
+        if let Some(number) = self.number {
+            self.under_way.table.handle.strays.remove_taker(number);
+        }
     }
 }
 
@@ -121,14 +124,17 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<AtomicResult, WriteError> {
-        let expires = self.look(|at| at.value(&ops[0].key, |value| value.expires()));
+        let goes_back = is_undoable(&ops[0]);
+        let expiry = || self.look(|at| at.value(&ops[0].key, |value| value.expires()));
+        let expires = goes_back.then(expiry).flatten();
         let table = self.clone();
         let owned = Arc::clone(&ops);
         let operation = Box::pin(async move { table.first_result(&owned, ack, timeout).await });
         let pending = Mutex::new(Some((operation as Operation, Waker::noop().clone())));
         let under_way = Arc::new(UnderWay { table: self.clone(), ops, expires, pending });
-        let number = self.handle.strays.add_taker(Arc::clone(&under_way) as _);
-        let caller = Caller { under_way, number: number.ok_or(WriteError::Stopped)? };
+        let add = || self.handle.strays.add_taker(Arc::clone(&under_way) as _);
+        let number = goes_back.then(|| add().ok_or(WriteError::Stopped)).transpose()?;
+        let caller = Caller { under_way, number };
         poll_fn(|context| caller.under_way.poll(context)).await
     }
 
