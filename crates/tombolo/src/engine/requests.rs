@@ -10,6 +10,9 @@ use std::time::Duration;
 use tombolo_core::{Asking, Reply, RequestId, TableId};
 use tombolo_data::Call;
 
+/// Milliseconds for which the withdrawal of a request waits for a leader.
+const WITHDRAWAL_WAITS: u32 = 5_000;
+
 /// Guard of a request without an answer. If its caller goes away, this node neither executes nor
 /// repeats the request. Another leader is told to drop it, but may have begun it by then.
 struct UnderWay<'a> {
@@ -32,8 +35,13 @@ impl Engine {
         let Some(table) = self.table(table) else { return };
         table.congestion().eased().await;
         let mut node = self.node.lock_for(Some(&table));
-        // As a request it could wait behind others, and those behind the one to drop.
-        let effects = node.send_aside(table.id, Call::withdrawal(id.number));
+        // A request outlasts a broken link. But it may wait behind others, and those behind the one
+        // to drop.
+        let call = Call::withdrawal(id.number);
+        let mut effects = node.send_aside(table.id, Arc::clone(&call));
+        let asking =
+            Asking { call, copies: Some(1), timeout: WITHDRAWAL_WAITS, after: table.written() };
+        effects.extend(node.request(steady(), table.id, asking).1);
         self.carry_out(&node, effects);
         self.mesh.schedule_flush();
     }
