@@ -31,6 +31,14 @@ pub(super) fn read_ahead(shared: &Shared) -> usize {
     MOST_AHEAD.min(reserved as usize) / 8
 }
 
+/// Returns true if a blocked connection may take in more. Many of them, as in a pause, must be held
+/// back before the budget closes one.
+fn has_room(buffer: &ReadBuffer, shared: &Shared) -> bool {
+    let memory = shared.node.memory();
+    let is_calm = memory.reserved_for_clients.is_none_or(|all| memory.clients < all / 2);
+    is_calm && buffer.unread().len() < read_ahead(shared)
+}
+
 /// Resolves when the client has closed the connection. Input that arrives meanwhile is buffered.
 pub(super) async fn hung_up(
     stream: &mut Socket,
@@ -40,8 +48,7 @@ pub(super) async fn hung_up(
 ) -> io::Error {
     let before = buffer.held();
     let mut account = None;
-    // Most blocked clients send nothing, and need no look at the memory.
-    while buffer.unread().len() < LITTLE || buffer.unread().len() < read_ahead(shared) {
+    while buffer.unread().len() < LITTLE || has_room(buffer, shared) {
         match poll_fn(|context| poll_receive(stream, buffer, &shared.counters, context)).await {
             Ok(0) => return io::ErrorKind::ConnectionAborted.into(),
             Err(error) => return error,
