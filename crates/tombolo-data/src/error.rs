@@ -60,8 +60,8 @@ pub enum TransactionError {
     /// The transaction has read concurrent values that the table's function has not decided.
     #[error(
         "the write depends on concurrent values that the table's function has not decided on this \
-         node, so nothing was written; try again, write from a node that has the function, or \
-         decide with `tombolo resolve`"
+         node, so nothing was written; decide with `tombolo resolve`, or unless the policy is \
+         merge_only, try again on a node that has the function"
     )]
     Undecided,
     /// A clean-up after a node would have changed a record that it must spare.

@@ -9,7 +9,7 @@ pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
     /// True if the records can have [conflicts](crate::Records::conflict). Only a caller that gives
-    /// them a function of the program sets this.
+    /// them a function sets this: that of a program, or `merge_only`, which never decides.
     pub has_function: bool,
     /// True if the leader orders every write.
     pub is_ordered: bool,

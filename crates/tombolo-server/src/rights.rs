@@ -69,7 +69,7 @@ impl Rights<'_> {
 
     /// True if the user may read the record that is stored under the key `record`.
     pub(crate) fn may_read_record(self, table: &RawTable, record: &[u8]) -> bool {
-        self.may_read(table, &owner_of(table, record), type_of(subject_of(table, record)))
+        self.may_read(table, &key_name_of(table, record), type_of(subject_of(table, record)))
     }
 
     /// Removes the records that the user may not read from the previews of merges.
@@ -99,7 +99,7 @@ pub(crate) fn type_of(subject: Subject<'_>) -> Option<CollectionType> {
 }
 
 /// Returns the [name](name_of) of the key to which a stored record belongs.
-pub(crate) fn owner_of<'k>(table: &RawTable, record: &'k [u8]) -> Cow<'k, [u8]> {
+pub(crate) fn key_name_of<'k>(table: &RawTable, record: &'k [u8]) -> Cow<'k, [u8]> {
     match table.object_at(record, RawRecord { value: &[], expires: None }) {
         Some((key, _)) => name_of(table, &key).into_owned().into(),
         None => name_of(table, subject_of(table, record).key),

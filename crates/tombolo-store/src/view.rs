@@ -20,7 +20,7 @@ pub trait View: Send + Sync {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown;
 
     /// Returns true if the view calls a function of the program for siblings that are not all
-    /// outcomes. Such a view is never asked under a table's lock.
+    /// outcomes, or never decides about them. Such a view is never asked under a table's lock.
     fn has_function(&self) -> bool {
         false
     }

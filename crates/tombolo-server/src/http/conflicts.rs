@@ -12,7 +12,7 @@ use super::view::{ConflictsQuery, ResolveQuery, UndoQuery};
 use super::writes::written;
 use crate::declare::PATIENCE;
 use crate::operate::{self, LISTED, MOST_LISTED};
-use crate::rights::owner_of;
+use crate::rights::key_name_of;
 
 pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     let limit = query.limit.unwrap_or(LISTED);
@@ -36,7 +36,7 @@ pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let what = "give the new content as one of take, value, value_base64 and delete: true";
     let value = one_of(query.value, query.value_base64, what)?;
-    let (table, key) = caller.locate(&query.table, key, owner_of)?;
+    let (table, key) = caller.locate(&query.table, key, key_name_of)?;
     let value = value.map(|value| value.value(&table, &key)).transpose()?;
     // Exactly one of `take`, `value`, `value_base64` and `delete` must be given.
     let choice = match (&query.take, &value, query.delete.unwrap_or(false)) {

@@ -18,7 +18,7 @@ use super::rights::Caller;
 use super::view::{RecordQuery, RecordView, RecordsQuery, RecordsView};
 use crate::collections::members;
 use crate::operate;
-use crate::rights::{name_of, owner_of, subject_of};
+use crate::rights::{key_name_of, name_of, subject_of};
 
 /// Default number of records on a page. `MOST` is the maximum.
 const LIMIT: usize = 100;
@@ -80,7 +80,7 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
         _ => return Err(bad(what)),
     };
     // Check the rights before the lookup, whose result would reveal whether the key exists.
-    let (_, id) = caller.locate(table.name(), id, owner_of)?;
+    let (_, id) = caller.locate(table.name(), id, key_name_of)?;
     operate::pass_barrier(&table).await?;
     let share = &mut caller.budget.share(0);
     let found = table.read(&id, |record| {

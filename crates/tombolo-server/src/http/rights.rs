@@ -31,7 +31,7 @@ pub(super) enum Needs {
     Login,
     /// The rights of a command of the Redis protocol.
     Command(&'static Spec),
-    /// All rights. They are checked only at the beginning, because a restore may replace its user.
+    /// All rights. Backup and restore check them again for each piece.
     Everything,
 }
 

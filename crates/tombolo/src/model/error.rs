@@ -75,7 +75,7 @@ pub enum WriteError {
     Fragments,
     /// The write depends on a key with concurrent values, and the table's resolver or version
     /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
-    /// both. Try again, or replace all values by a plain write or
+    /// both, as `merge_only` does. Try again, or replace all values by a plain write or
     /// [`RawTable::resolve`](crate::raw::RawTable::resolve).
     #[error("{}", TransactionError::Undecided)]
     Undecided,

@@ -39,8 +39,9 @@ impl Departure {
     /// - If such a record has not arrived here yet, it wins over the write when it does. That needs
     ///   an earlier value under the key. Without one, the table's policy decides as usual.
     ///
-    /// Records that may be the other node's are spared too: the new ones of a strict table, those
-    /// of nodes that joined later, and all of this process if it has that node's name.
+    /// Records that may be the other node's are spared too: the new ones of a strict table, values
+    /// that a policy has merged since, those of nodes that joined later, and all of this process if
+    /// it has that node's name.
     ///
     /// These handles do not keep the node running. Handles that were opened in another way have no
     /// guard, also inside the hook.

@@ -13,8 +13,9 @@ impl Node {
     /// linked with this one, directly or through others. Returns the number of these subscribers.
     ///
     /// The messages of one publisher arrive in their order. The call never waits: a [`Subscriber`]
-    /// whose node is behind by 32 MiB is not counted, and is cut off. [`Node::leave`] waits for the
-    /// messages that are on their way; they are lost if the process ends without it.
+    /// whose node is behind by 32 MiB (8 MiB with little memory) is not counted, and is cut off.
+    /// [`Node::leave`] waits for the messages that are on their way; they are lost if the process
+    /// ends without it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -363,6 +363,7 @@ impl RawTable {
             return Ok(());
         }
         match self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await {
+            // Only this node can run it: it has the guard, or the table's function.
             Err(WriteError::Refused(Refused::NoProcedure)) => {
                 self.propose(part, ack, timeout, run).await?;
             }
@@ -404,6 +405,7 @@ impl RawTable {
         let mut argument = Vec::new();
         let call = data::Call::of_operations(ops, &mut argument);
         let (acked, answer) = match self.ask(part, call, ack, timeout).await {
+            // Only this node can run it: it has the guard, or the table's function.
             Err(WriteError::Refused(Refused::NoProcedure)) => {
                 return Ok(Box::pin(self.propose(part, ack, timeout, run)).await?.0);
             }

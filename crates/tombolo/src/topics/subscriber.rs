@@ -23,7 +23,9 @@ const SETTLING: Duration = Duration::from_secs(15);
 /// - if the program does not read, and the queue reaches its limit;
 /// - if the node has no room for more subscriptions or buffers, and this subscriber has the most;
 /// - if a message was published while this node was far behind, or on the other side of a split;
-/// - after a split of more than a minute.
+/// - after a split of more than a minute;
+/// - if a node crashes from which it has had a message;
+/// - if [`settled`](Subscriber::settled) waits for a node in vain.
 ///
 /// A subscriber does not keep the node running.
 pub struct Subscriber {

@@ -352,7 +352,7 @@ impl Users {
 
     /// Returns true if rules for the default user are meant to remove the password that the
     /// configuration gives it, which no command can.
-    pub(crate) fn revoke_configured_password(&self, rules: &[&[u8]]) -> bool {
+    pub(crate) fn would_revoke_configured_password(&self, rules: &[&[u8]]) -> bool {
         let Some(password) = &self.password else { return false };
         let mut user = User::clone(&self.default_user());
         user.apply_all(rules, self.commands).is_ok() && user.is_on() && !user.accepts_hash(password)

@@ -210,7 +210,7 @@ async fn setuser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
 
 /// Changes a user on every node, or creates the user.
 pub(super) async fn apply_rules(session: &mut Session, name: &str, rules: &[&[u8]]) -> Done {
-    if name == DEFAULT_USER && session.shared.users.revoke_configured_password(rules) {
+    if name == DEFAULT_USER && session.shared.users.would_revoke_configured_password(rules) {
         return Err(Failure::other(
             "ERR the password that this node was started with would stay valid, so nothing was \
              changed: change --password, or turn the user off. Remove others with <password",

@@ -13,7 +13,7 @@ use super::listening::Listens;
 use super::login::Login;
 use super::state::Session;
 use crate::resp::acl::{DEFAULT_USER, log};
-use crate::rights::{Rights, owner_of};
+use crate::rights::{Rights, key_name_of};
 
 impl Session {
     /// Authenticates the client as a user.
@@ -134,7 +134,7 @@ impl Session {
 
     /// Checks the current command, which names a stored record, on the key that this belongs to.
     pub(crate) fn authorize_record(&self, table: &RawTable, record: &[u8]) -> Result<(), Failure> {
-        let key = owner_of(table, record);
+        let key = key_name_of(table, record);
         self.record_rights().permit(self.spec(), Some(table.name()), Some(&key)).map_err(|denied| {
             self.log_refusal(denied.reason(), self.context(), &key, None);
             Failure::NoPermission(denied.text(&self.login.name, self.spec()))
