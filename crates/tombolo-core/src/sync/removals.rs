@@ -88,7 +88,9 @@ impl Removals {
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
         let mut found = self.walk(from, replica);
-        self.last.extend(found.extract_if(.., |it| replica.store().may_hide_others(&it.key)));
+        // A preview removes nothing, and needs the events of one key together.
+        let comes_last = |it: &mut Dead| until_none && replica.store().may_hide_others(&it.key);
+        self.last.extend(found.extract_if(.., comes_last));
         Some(found)
     }
 

@@ -2,7 +2,7 @@
 
 use super::protocol::{call, replies, serve};
 use crate::clients::Shown;
-use crate::model::{Command, Content, Item, Known, Member, Observer, Pace, Reply, Type};
+use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
 use crate::violation::{Checked, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
@@ -58,18 +58,8 @@ impl World {
     }
 
     pub(super) fn observer(&self, process: usize, time: u64) -> Observer {
-        let me = &self.procs[process];
-        let state = me.look(self.database(), |t| (t.is_whole(), t.seen()));
-        let (is_whole, seen) = state.expect("the process has the database");
-        let mut applied = me.truth.get(&self.database()).into_iter().flat_map(|it| &it.applied);
-        let pace = match is_whole {
-            true => Pace::Whole,
-            false if applied.any(|dot| !seen.covers(*dot)) => Pace::BeyondGap,
-            false => Pace::CatchingUp,
-        };
         Observer {
             knows: self.knowledge(process),
-            pace,
             synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
             time,
             latest: self.clients.latest.max(time),

@@ -87,22 +87,10 @@ pub(super) enum Verdict {
     Expired,
 }
 
-/// The way in which a process has taken in writes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pace {
-    /// Each write after those that it follows.
-    Whole,
-    /// Pieces of a sync.
-    CatchingUp,
-    /// Ops beyond a gap, and perhaps pieces of a sync.
-    BeyondGap,
-}
-
 /// A process that reads.
 pub(super) struct Reader<'a> {
     pub(super) commits: &'a [Commit],
     pub(super) knows: &'a [Known],
-    pub(super) pace: Pace,
     pub(super) time: u64,
     /// The latest time that any process has had.
     pub(super) latest: u64,
@@ -393,21 +381,6 @@ impl Facts {
             && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
     }
 
-    /// Tests if the reader may still have a member that another node has freed, and no longer the
-    /// lifetime that hid it. A later write has removed or replaced that, and arrived first.
-    fn may_be_uncovered(&self, reader: &Reader<'_>, fact: &Fact) -> bool {
-        let is_after_the_end = |it: &Expiry| {
-            let times = reader.commits[fact.by].time()..=reader.commits[it.by].time();
-            it.deadline.is_some() && reader.knows[it.by] > Known::No && self.has_deadline(times)
-        };
-        fact.may_be_freed
-            && match reader.pace {
-                Pace::Whole => false,
-                Pace::CatchingUp => self.expiries.iter().any(is_after_the_end),
-                Pace::BeyondGap => true,
-            }
-    }
-
     pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact) -> Verdict {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
@@ -418,12 +391,10 @@ impl Facts {
         }
         let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
         let ends = |at: usize| self.has_ended(reader, at, fact);
-        if is_over && fact.renewed_by.is_empty() {
+        if is_over && fact.renewed_by.is_empty()
+            || fact.is_part() && (0..self.expiries.len()).any(ends)
+        {
             return Verdict::Expired;
-        }
-        if fact.is_part() && (0..self.expiries.len()).any(ends) {
-            let is_open = self.may_be_uncovered(reader, fact);
-            return if is_open { Verdict::Open } else { Verdict::Expired };
         }
         let is_open = reader.knows[fact.by] != Known::Wholly
             || !self.is_untouched(commits, fact, reader.latest)

@@ -4,7 +4,7 @@
 //! what one Redis would hold. For every key, serial or not, the merge rules must hold.
 
 use super::content::{Content, Effect, Item, Member, Type};
-use super::facts::{Commit, Fact, Facts, Known, Pace, Reader, Verdict, What};
+use super::facts::{Commit, Fact, Facts, Known, Reader, Verdict, What};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of a broken rule, and the details.
@@ -36,8 +36,6 @@ pub(crate) struct Observer {
     /// Number of transactions that existed at its last step of a sync. A sync under way may have
     /// brought the effects of any of them.
     pub(crate) synced_at: usize,
-    /// The state of its catching up (rule 16).
-    pub(crate) pace: Pace,
     /// The time of the process.
     pub(crate) time: u64,
     /// The latest time that any process has had.
@@ -142,8 +140,8 @@ impl History {
         if let Some(name) = shown.keys.keys().find(|name| !self.keys.contains_key(*name)) {
             return Err((NOT_WRITTEN, format!("{name} exists")));
         }
-        let Observer { ref knows, pace, time, latest, .. } = *observer;
-        let reader = Reader { commits: &self.commits, knows, pace, time, latest };
+        let Observer { knows, time, latest, .. } = observer;
+        let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
         for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
             let item = shown.keys.get(name);
             let checked = key.check_serial(observer, item).and_then(|()| key.check(&reader, item));

@@ -12,7 +12,7 @@ mod reply;
 mod streams;
 
 pub(crate) use content::{Content, Effect, Item, Member, Type};
-pub(crate) use facts::{Commit, Known, Pace};
+pub(crate) use facts::{Commit, Known};
 pub(crate) use history::{History, Observer};
 pub(crate) use reply::{Command, Reply, encode};
 pub(crate) use streams::{Event, Id, Liberty, Stream, StreamHistory, Streams};

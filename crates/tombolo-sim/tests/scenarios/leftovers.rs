@@ -113,7 +113,8 @@ fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
         across_a_split(
             0,
             &format!("send 0 SADD {key} a b c d ; PEXPIREAT {key} +200"),
-            "pause 1 \n wait 300 \n records 0 0 \n unpause 1",
+            "pause 1 \n wait 300 \n records 0 0 \n unpause 1
+             heal 0 1 \n link 0 1 \n rest \n unlink 0 1",
             "records 1 0",
         );
     }

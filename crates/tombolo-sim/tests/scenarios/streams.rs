@@ -69,9 +69,14 @@ fn two_islands_that_create_one_stream_do_not_repeat_their_deliveries() {
 #[test]
 fn a_group_that_is_moved_back_delivers_what_the_other_island_has_skipped() {
     on_two_nodes(&format!(
-        "send 0 XGROUP SETID k0 g 5-1 \n rest \n {SPLIT}
+        "{SPLIT}
+         send 1 XADD k0 1-1 v a ; XADD k0 9-1 v b
+         send 0 XGROUP SETID k0 g 5-1
+         heal 0 1 \n link 0 1 \n come 1 0 asked     # only node 1 gets the other's writes
+         deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 99
+         {SPLIT}
          send 0 XGROUP SETID k0 g 0
-         send 1 XADD k0 1-1 v a ; XADD k0 9-1 v b ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
+         send 1 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >"
     ));
 }
 
