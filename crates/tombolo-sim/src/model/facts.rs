@@ -55,7 +55,7 @@ pub(super) struct Fact {
     may_be_removed: bool,
     /// True if the upkeep of some node may have freed the fact.
     pub(super) may_be_freed: bool,
-    /// True if a node may have deleted a renewal of the fact, because a client had deleted the fact.
+    /// True if a node may have deleted a renewal of the fact, because a client had deleted it.
     pub(super) was_overtaken: bool,
     /// True if a writer had the fact beside one of a type that comes first, because it lacked a
     /// write between the two.
