@@ -63,11 +63,11 @@ EDITS = {
         (r"if found != known", r"""\g<0> && !(matches!(self.content, Content::Snapshot)
             && (SNAPSHOT_VERSION..=SNAPSHOT_VERSION + 1).contains(&found))"""),
     ],
-    "tombolo/src/engine/upgrade.rs": [
+    "tombolo/src/engine/parts/upgrade.rs": [
         (r'env!\("CARGO_PKG_VERSION"\)', r'concat!(\g<0>, "-next")'),
-        (r"\*self.upgrade.dir.lock\(\) = ",
+        (r"\*self.dir.lock\(\) = ",
          r"tombolo_wire::hello::IS_NEW.store(self.level() == PROTOCOL, Publish); \g<0>"),
-        (r"self.local.level.store", r"tombolo_wire::hello::IS_NEW.store(true, Publish); \g<0>"),
+        (r"self.level.store", r"tombolo_wire::hello::IS_NEW.store(true, Publish); \g<0>"),
     ],
 }
 

@@ -13,3 +13,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: cargo xtask simulate --seeds 200000 --keep-going yes
+  nodes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask simulate --nodes --seeds 5000 --keep-going yes

@@ -1,7 +1,7 @@
 //! Input from other nodes: packets, frames and handshakes.
 #![no_main]
 
-#[path = "../../crates/tombolo-wire/tests/common/decoders.rs"]
+#[path = "../../crates/tombolo-wire/tests/random/decoders.rs"]
 mod decoders;
 
 use libfuzzer_sys::fuzz_target;

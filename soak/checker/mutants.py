@@ -40,13 +40,13 @@ MUTANTS = [
            "table.barrier(timeout).await", "Ok(())"),
     Mutant("the leader answers reads without a majority", "cut-leader,pause-leader,pause-leader",
            "tombolo/src/strict/rounds.rs",
-           "true => queue.barriers.push(job),",
-           "true => self.reply(job.id, *self.applied.borrow(), Ok(Vec::new())),"),
+           "chores.barriers.push((job.id, job.term))",
+           "self.send_reply(job.id, answered(&[]), *self.applied.borrow())"),
     Mutant("an uncertain write is repeated or refused", "deaf,deaf,cut-leader",
            "tombolo/src/strict/asking.rs",
            "Reply::Uncertain if call.is_some()", "Reply::Uncertain if false"),
     Mutant("WATCH misses a write of the same round", "kill,pause",
-           "tombolo-data/src/logged.rs", "writes.concern(key)", "false"),
+           "tombolo-data/src/transaction.rs", "writes.concern_watched(key)", "false"),
 ]
 
 

@@ -12,7 +12,9 @@ usage: cargo xtask COMMAND
 
   tidy       check sizes, wording, dependencies between crates, and the order of modules
   simulate   run the core through random faults, or replay one seed with its trace
-  mutants    break the rules one at a time, and check that the simulator notices";
+             with --nodes: the same for whole nodes, with their sockets and disks
+  mutants    break the rules one at a time, and check that the simulator notices
+             with --nodes: the same for the library, Raft and the server";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -39,7 +41,9 @@ fn main() -> ExitCode {
 fn simulate(arguments: &[String]) -> Result<ExitCode> {
     // Cargo names itself to the programs it runs, so the same toolchain builds the simulator.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let run = ["run", "--quiet", "--profile", "simulate", "--package", "tombolo-sim", "--"];
+    let (nodes, arguments): (Vec<_>, Vec<_>) = arguments.iter().partition(|it| *it == "--nodes");
+    let package = if nodes.is_empty() { "tombolo-sim" } else { "tombolo-nodesim" };
+    let run = ["run", "--quiet", "--profile", "simulate", "--package", package, "--"];
     let status = Command::new(cargo).args(run).args(arguments).status();
     let code = status.context("cannot run cargo, which builds the simulator")?.code();
     // A process that a signal ended has no exit status.

@@ -8,6 +8,7 @@
 //! not found exactly once, because the code has changed under it.
 
 mod list;
+mod nodes;
 
 use anyhow::{Context, Result, bail, ensure};
 use list::{Mutant, mutants};
@@ -32,6 +33,11 @@ const WITH_STREAMS: [&str; 4] = ["--first", "2", "--every", "16"];
 /// Runs all mutants, or those whose names contain one of `names`.
 pub fn run(names: &[String]) -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has a parent")?;
+    if let [flag, names @ ..] = names
+        && flag == "--nodes"
+    {
+        return nodes::run(root, names);
+    }
     let chosen: Vec<&Mutant> = mutants().filter(|mutant| is_chosen(mutant.name, names)).collect();
     ensure!(!chosen.is_empty(), "no mutant is called that; their names are in xtask/src/mutants");
     let copy = root.join("target/mutants");
@@ -183,6 +189,7 @@ fn test(copy: &Path) -> Result<Option<(u64, String)>> {
         ["tombolo-core", "--test=rules"],
         ["tombolo-sim", "--test=scenarios"],
         ["tombolo-core", "--test=laws"],
+        ["tombolo-sim", "--test=seeds"],
     ];
     targets.iter().find_map(|target| test_one(copy, target).transpose()).transpose()
 }

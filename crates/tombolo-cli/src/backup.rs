@@ -1,13 +1,12 @@
 //! `tombolo backup` and `tombolo restore`.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
-use tombolo_disk::NewFile;
+use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::RestoreView;
 
 use crate::args::{BackupArgs, RestoreArgs};
@@ -38,7 +37,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
 /// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
 pub(crate) fn write_whole<T>(
     path: &Path,
-    fill: impl FnOnce(&mut BufWriter<&File>) -> anyhow::Result<T>,
+    fill: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
         bail!("{} is a folder. Name a file", path.display());
@@ -50,7 +49,7 @@ pub(crate) fn write_whole<T>(
              you may write"
         )
     };
-    let new = NewFile::create(path).map_err(failed)?;
+    let mut new = NewFile::create(path).map_err(failed)?;
     let mut out = BufWriter::with_capacity(1 << 20, new.file());
     let filled = fill(&mut out);
     // Flush first: a download would report a file error as an error of the node.
@@ -84,7 +83,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
 
 fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
     let failed = || format!("cannot read {}", args.file.display());
-    let file = File::open(&args.file).with_context(failed)?;
+    let file = std::fs::File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
     let length = file.metadata().with_context(failed)?.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));

@@ -1,8 +1,6 @@
 //! `tombolo certs`: a private certificate authority, for clusters that have no other.
 
-use std::fs::{self, File, Permissions};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs::{self, File};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,7 +10,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
-use tombolo_disk::NewFile;
+use tombolo_platform::disk::{self, NewFile};
 use tombolo_tls::End;
 
 use crate::args::{CertsArgs, CertsCommand, IssueArgs};
@@ -41,7 +39,7 @@ pub fn run(args: &CertsArgs) -> Exit {
 fn init(dir: &Path) -> anyhow::Result<String> {
     let key = KeyPair::generate()?;
     let authority = authority()?.self_signed(&key)?;
-    let made = tombolo_disk::create_dir(dir, 0o755);
+    let made = disk::create_dir(dir, 0o755);
     made.with_context(|| format!("cannot make {}", dir.display()))?;
     write_pair(&dir.join("ca-key.pem"), &key, &dir.join("ca.pem"), &authority.pem())?;
     Ok(format!(
@@ -144,8 +142,8 @@ fn write_pair(key: &Path, pair: &KeyPair, certificate: &Path, text: &str) -> any
 
 /// Writes a new file, and fails if it exists: an overwritten key could not be recovered.
 fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
-    let written = NewFile::create(file).and_then(|new| {
-        new.file().set_permissions(Permissions::from_mode(mode))?;
+    let written = NewFile::create(file).and_then(|mut new| {
+        new.file().set_mode(mode)?;
         new.file().write_all(text.as_bytes())?;
         // Only one process can claim the name.
         File::create_new(file)?;

@@ -1,13 +1,13 @@
 //! `tombolo export`.
 
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Seek as _, Write as _};
+use std::io::{self, BufReader, BufWriter, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
+use tombolo_platform::disk::File;
 use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader};
 
 use crate::backup::write_whole;
@@ -55,7 +55,7 @@ pub fn run(args: &ExportArgs) -> Exit {
     let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
     let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
         download(&mut client, args.server.as_deref(), out)?;
-        let mut file = *out.get_ref();
+        let file = &mut **out.get_mut();
         file.rewind()?;
         summarize(file, args.server.is_some()).context("the export is not kept")
     })?;
@@ -72,7 +72,7 @@ pub fn run(args: &ExportArgs) -> Exit {
 fn download(
     client: &mut Client,
     server: Option<&str>,
-    out: &mut BufWriter<&File>,
+    out: &mut BufWriter<&mut dyn File>,
 ) -> anyhow::Result<()> {
     let mut options = vec!["REPLCONF", "capa", "eof", "rdb-only", "1"];
     options.extend(server.into_iter().flat_map(|name| ["rdb-for", name]));
@@ -91,7 +91,7 @@ fn download(
 }
 
 /// Reads the whole file. Unless it is for one server, fails at data from which some do not start.
-fn summarize(file: &File, is_for_one: bool) -> anyhow::Result<Summary> {
+fn summarize(file: &mut dyn File, is_for_one: bool) -> anyhow::Result<Summary> {
     let mut file = Reader::open(BufReader::with_capacity(1 << 16, file))?;
     let mut summary = Summary::default();
     while let Some(entry) = file.next_entry()? {

@@ -42,11 +42,6 @@ use args::{Cli, Command};
 use client::Api;
 use exit::Exit;
 use misuse::Misuse;
-use tombolo::CountedSystem;
-
-/// Counts the allocated bytes, which `serve` compares with its limit.
-#[global_allocator]
-static ALLOCATOR: CountedSystem = CountedSystem;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {

@@ -158,6 +158,34 @@ pub enum Refused {
     TooLarge,
 }
 
+impl Refused {
+    /// All refusals, in the order of their numbers.
+    pub const ALL: [Refused; 8] = [
+        Refused::NoProcedure,
+        Refused::Panicked,
+        Refused::Changed,
+        Refused::Memory,
+        Refused::Overdue,
+        Refused::TooLarge,
+        Refused::Contended,
+        Refused::Fragments,
+    ];
+
+    /// Returns the place in [`Refused::ALL`], by which the leader of a strict table names it.
+    pub fn number(&self) -> usize {
+        match self {
+            Refused::NoProcedure => 0,
+            Refused::Panicked => 1,
+            Refused::Changed => 2,
+            Refused::Memory => 3,
+            Refused::Overdue => 4,
+            Refused::TooLarge => 5,
+            Refused::Contended => 6,
+            Refused::Fragments => 7,
+        }
+    }
+}
+
 /// Size limit in bytes of a result that travels with its op, so that a later leader can repeat the
 /// reply.
 pub const TOLD_BYTES: usize = 4_096;

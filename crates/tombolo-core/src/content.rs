@@ -13,7 +13,7 @@ use crate::feed::Feed;
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::renewals::{Overtaken, Renewals};
-use crate::replica::{Discarded, End, Replica, Written};
+use crate::replica::{Discarded, End, Replica, Sweep, Written};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -224,9 +224,9 @@ impl<S: Store> Content<S> {
         from: u64,
         time: Millis,
         max_drift: u64,
-        only_own: bool,
+        which: Sweep,
     ) -> (Option<u64>, usize) {
-        let swept = self.replica.sweep(from, time, max_drift, only_own);
+        let swept = self.replica.sweep(from, time, max_drift, which);
         for (key, dot, end) in &swept.found {
             match end {
                 End::Expired => self.expire(key, *dot),

@@ -11,7 +11,7 @@
 //! [`Effect`]s. So a simulator can drive the same code that ships.
 //!
 //! The rules that the code cites by number ("rule 4") are those of `docs/replication.md`.
-
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 #![no_std]
 
 extern crate alloc;
@@ -77,12 +77,12 @@ pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use progress::Progress;
-pub use replica::Written;
+pub use replica::{Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Store};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, Preview, SyncProgress, SyncReport,
 };
-pub use table::{Arrival, Installed, Limits, Replayed, Sweep, Table};
+pub use table::{Arrival, Installed, Limits, Replayed, Table};
 pub use time::{Millis, Stamp};
 pub use word::UnknownWord;

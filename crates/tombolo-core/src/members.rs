@@ -215,7 +215,7 @@ impl Members {
     }
 
     /// Returns true if this node, a member or a former member is called `name`.
-    pub(crate) fn knows_name(&self, name: &str) -> bool {
+    pub fn knows_name(&self, name: &str) -> bool {
         let is_member = self.me.member.id.name == name || self.others.contains_key(name);
         is_member || self.former.find(name).is_some()
     }

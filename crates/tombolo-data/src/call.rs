@@ -147,7 +147,7 @@ impl<'a> Call<'a> {
 
     /// Returns true if the call has watched keys, which must not have come and gone.
     pub fn watches(&self) -> bool {
-        self.condition.checked(Incarnation::LOG).is_some()
+        self.condition.is_watch()
     }
 
     /// Returns the built-in procedure that the call names, if it names one.

@@ -6,9 +6,10 @@ use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
 use crate::markers;
 use crate::records::Records;
+use crate::room::Room;
 use crate::rules::{Order, Pressure};
 use crate::sparing;
-use crate::subject::{StreamPart, Subject};
+use crate::subject::Subject;
 use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, sync::Arc};
@@ -84,8 +85,15 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if self.table.is_paused() {
             return Err(Refusal::Paused);
         }
-        let needs_leader = order == Order::Leader || self.keyspace.rules.is_ordered;
-        if needs_leader && !self.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+        let is_leaders = self.keyspace.rules.needs_leader(order);
+        if is_leaders && !self.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
+    }
+
+    /// Returns the id under which this node writes. All leaders of a strict table write as one, so
+    /// that a counter has one sum.
+    #[inline]
+    pub(crate) fn origin(&self) -> Incarnation {
+        if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() }
     }
 
     /// Returns true if this node may act as the leader now.
@@ -99,8 +107,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     pub fn start(&mut self) -> Start {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);
-        // All leaders of a strict table write as one, so that a counter has one sum.
-        let writer = if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() };
+        let writer = self.origin();
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
         let seed = self.table.me().0 ^ transactions.rotate_left(32);
@@ -180,9 +187,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let owner = request.map(|(request, _)| request.id.origin);
         let me = self.table.me();
         let yielding = sparing::yielding(writes, self.records, began.max(self.now));
+        let yields = |record| yielding.as_ref().is_some_and(|all| all.contains(record));
         let changes = writes.steps().map(|(record, write)| match write.change(record, owner) {
             Change::Delete if writes.is_spared.is_some() => (record, Change::Retract),
-            Change::Put { value, expires, owner } if yielding.contains(record) => {
+            Change::Put { value, expires, owner } if yields(record) => {
                 let owner = owner.unwrap_or(me);
                 (record, Change::Renew { value, expires, owner, original: None })
             }
@@ -361,8 +369,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         Some(last)
     }
 
-    /// Makes room for changes, without evicting a key that `is_spared`. A value may always replace
-    /// one that is at least as long, and deletes and changes of an expiry always pass.
+    /// Makes room for changes, without evicting a key that `is_spared`.
     #[inline]
     fn make_room<'c>(
         &mut self,
@@ -372,17 +379,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if self.pressure == Pressure::None && self.keyspace.rules.max_bytes == usize::MAX {
             return Ok(());
         }
-        let values = changes.filter_map(|(record, change)| Some((record, change.value()?)));
-        let size = |(record, value): (&[u8], &[u8])| record.len() + value.len();
-        // With enough room, skip the lookups that tell whether each value grows.
-        if self.pressure == Pressure::None && self.excess(values.clone().map(size).sum()) == 0 {
-            return Ok(());
-        }
-        let grows = |(record, value): &(&[u8], &[u8])| {
-            grows(record, value, self.table.largest_value(record), self.pressure)
-                && !is_bookkeeping(record, value, self.records, self.now)
-        };
-        let bytes = values.filter(grows).map(size).sum();
+        let replaced = |record: &[u8]| self.table.largest_value(record);
+        let bytes = self.room().needed(changes, replaced, self.records, self.now);
         if bytes == 0 || self.evict_for(bytes, is_spared) {
             Ok(())
         } else {
@@ -399,8 +397,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         // every node has seen them, so the memory is freed a little later.
         let wanted = if self.pressure > Pressure::None { 2 * (bytes + OVERHEAD) } else { 0 };
         let has_evicted = self.evict_until(wanted, bytes, is_spared);
-        let tolerated = if has_evicted { Pressure::Full } else { Pressure::Short };
-        self.excess(bytes) == 0 && self.pressure <= tolerated
+        self.room().allows(bytes, has_evicted)
     }
 
     /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node
@@ -451,7 +448,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let mut fruitless = 0;
         for _ in 0..ROUNDS {
             let freed = before.saturating_sub(self.held()) + displaced;
-            let missing = wanted.saturating_sub(freed).max(self.excess(bytes));
+            let missing = wanted.saturating_sub(freed).max(self.room().excess(bytes));
             if missing > 0 && self.free_leftovers(missing, spared) {
                 has_freed = true;
                 continue;
@@ -461,7 +458,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             }
             let mut transaction = self.begin();
             // Other tables share the node's limit, but not this table's own.
-            let neighbours = (self.excess(bytes) == 0).then_some(self.neighbours);
+            let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
             let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);
             let step = step.unwrap_or_default();
             // Deletes and resets always pass, so this commit does not evict in turn.
@@ -480,9 +477,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.records.bytes().saturating_sub(self.keyspace.cleaner.noted_bytes())
     }
 
-    /// Returns by how many bytes a write of `bytes` bytes would exceed the table's limit.
-    fn excess(&self, bytes: usize) -> usize {
-        self.held().saturating_add(bytes).saturating_sub(self.keyspace.rules.max_bytes)
+    pub(crate) fn room(&self) -> Room {
+        let max_bytes = self.keyspace.rules.max_bytes;
+        Room { pressure: self.pressure, held: self.held(), max_bytes }
     }
 
     /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
@@ -524,27 +521,6 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             }
         }
     }
-}
-
-/// Returns true if a value needs more memory than the one of `held` bytes that it replaces.
-pub(crate) fn grows(record: &[u8], value: &[u8], held: Option<usize>, pressure: Pressure) -> bool {
-    let is_free = PartKey::parse(record).is_some_and(|part| {
-        part.role.of().is_none() || part.is_reset(value) || part.is_sealed(value)
-    });
-    // Consumers must be able to empty a stream that has filled the memory. They use the headroom.
-    let part = Subject::of(record).stream_part().filter(|_| pressure < Pressure::Over);
-    let is_read =
-        matches!(part, Some(StreamPart::Run | StreamPart::Consumer(_) | StreamPart::Delivery));
-    !is_free && !is_read && held.is_none_or(|held| held < value.len())
-}
-
-/// Returns true for the ids and counts of a stream that exists. Removing entries writes them too,
-/// and a stream has only one such record for each writer.
-pub(crate) fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
-    let subject = Subject::of(record);
-    subject.stream_part() == Some(StreamPart::Run)
-        && !subject.sets_last_id(value)
-        && all.collection(subject.key, now).is_some()
 }
 
 fn changes_of<'c>(

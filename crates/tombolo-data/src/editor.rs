@@ -9,6 +9,7 @@ use crate::records::ORDERED;
 use crate::records::{Collection, Member};
 use crate::transaction::{Start, Transaction};
 use crate::value::{members_of, show};
+use crate::writes::Kind;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis};
 
@@ -193,6 +194,9 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.state = State::Stale;
         let of = self.before.of();
         let found = self.before.found.as_deref().filter(|_| known.is_some());
+        if let Some(found) = found.filter(|_| of == CollectionType::Hash) {
+            self.transaction.keep_lapsed(found, name, expires.flatten())?;
+        }
         let sums = PartKey::increments(of, self.key, name);
         let total = self.transaction.add_to_sums(sums, position, found, by, expires.flatten())?;
         Ok(total.added_to_member(of, found.and_then(|found| found.base(name))))
@@ -206,6 +210,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.state = State::Stale;
         let of = self.before.of();
         let Editor { key, ref mut transaction, .. } = *self;
+        transaction.keep_lapsed(&*found, name, expires)?;
         each_sum(&*found, name, |name, _| {
             transaction.renew_part(PartKey::increments(of, key, name), expires)
         })?;
@@ -263,6 +268,26 @@ fn each_sum(
 }
 
 impl Transaction<'_> {
+    /// Gives the expiry of a field that is shown to its [lapsed](Collection::lapsed) records, so
+    /// that the field keeps the value on which a write builds.
+    fn keep_lapsed(
+        &mut self,
+        found: &dyn Collection,
+        name: &[u8],
+        expires: Option<Millis>,
+    ) -> Done {
+        for (part, entry) in found.lapsed(name, self.start.now) {
+            let owner = entry.owner();
+            // A proposed renewal carries no value, and the leader shows none for this record.
+            let kind = match self.start.is_proposal {
+                true => Kind::Put(Some(owner)),
+                false => Kind::Renew(owner, entry.original()),
+            };
+            self.write(&part.to_bytes(), kind, entry.value.unwrap_or_default(), expires)?;
+        }
+        Ok(())
+    }
+
     /// Adds to the sum that this writer keeps for a counter or a member, and returns the total of
     /// all sums. The names of the sums' records begin with that of `number`, whose member has this
     /// `position`.

@@ -2,7 +2,7 @@
 
 use crate::editor::Editor;
 use crate::encoding::stream::copied;
-use crate::encoding::{CollectionType, PartKey, Role, Sum, Tally};
+use crate::encoding::{CollectionType, Lifetime, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
 use crate::records::Collection;
@@ -32,7 +32,7 @@ impl Transaction<'_> {
             return Ok(false);
         }
         self.charge(LOOKUP, key.len())?;
-        let had_members = self.remove_members(key)?;
+        let had_members = self.collection(key).map_or(Ok(false), |it| self.remove_members(&*it))?;
         let had_string = self.read_to_replace(key);
         if had_string {
             self.write(key, Kind::Delete, &[], None)?;
@@ -40,15 +40,30 @@ impl Transaction<'_> {
         Ok(had_string || had_members)
     }
 
-    /// Removes the members of every type under `key`. Returns true if there were any.
+    /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a
+    /// number, which would take the increments of another island away from it.
     #[inline]
-    pub(crate) fn remove_members(&mut self, key: &[u8]) -> Done<bool> {
-        let Some(found) = self.collection(key).filter(|found| found.of().is_some()) else {
+    pub(crate) fn make_way_for_string(&mut self, key: &[u8], lasts: bool) -> Done {
+        let Some(found) = self.collection(key) else { return Ok(()) };
+        self.remove_members(&*found)?;
+        let deadline = found.lifetime().and_then(Lifetime::expires);
+        let may_cover_sums = found.of().is_none_or(|of| of == CollectionType::Counter);
+        let is_pending = deadline.is_some_and(|at| self.start.now < at);
+        // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
+        if lasts && may_cover_sums && is_pending && !self.is_sparing() {
+            self.put_lifetime(key, Some(&*found), None)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the members of every type. Returns true if there were any.
+    fn remove_members(&mut self, found: &dyn Collection) -> Done<bool> {
+        if found.of().is_none() {
             return Ok(false);
-        };
-        self.earn_for(key, Some(&*found));
+        }
+        self.earn_for(found.key(), Some(found));
         match found.tally().filter(|_| found.count() > self.start.few) {
-            Some(tally) => self.clear_members(&*found, tally)?,
+            Some(tally) => self.clear_members(found, tally)?,
             None => found.entries().try_for_each(|(part, entry)| self.remove_part(part, entry))?,
         }
         Ok(true)

@@ -3,7 +3,6 @@
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
 use crate::eviction::OVERHEAD;
-use crate::reads::Reads;
 use crate::rules::{Order, Rules};
 use crate::subject::Subject;
 use crate::transaction::Draft;
@@ -36,12 +35,13 @@ impl<S: Store> Writer<'_, '_, S> {
         }
         let changed = Served::Reply(Reply::Refused(Refused::Changed));
         let early = self.table.early_result(request);
-        early.or_else(|| self.may_have_arrivals(&call.condition).then_some(changed))
+        early.or_else(|| self.has_missed(call).then_some(changed))
     }
 
-    /// Returns true if a write that the asker has not checked may concern a watched key.
-    fn may_have_arrivals(&self, condition: &Reads) -> bool {
-        let me = self.table.me();
+    /// Returns true if a key that a call watches may have come and gone, unseen by its asker.
+    pub fn has_missed(&self, call: &Call<'_>) -> bool {
+        let condition = &call.condition;
+        let me = self.origin();
         // Only in an ordered table does the leader make all writes, and remember its latest ones.
         let Some(checked) = condition.checked(me).filter(|_| self.keyspace.rules.is_ordered) else {
             return false;
@@ -97,9 +97,12 @@ impl<S: Store> Writer<'_, '_, S> {
     /// there is more.
     pub fn upkeep(&mut self) -> Upkeep {
         let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
-        // A strict table is cleaned through its log.
-        if !has_collections || is_strict || self.table.is_paused() {
+        if !has_collections || self.table.is_paused() {
             return Upkeep::default();
+        }
+        if is_strict {
+            // The leader adds the step to a round: see `Writer::clean_in`.
+            return Upkeep { needs_leader: true, ..Upkeep::default() };
         }
         let limits = self.table.limits();
         let leads = self.leads();

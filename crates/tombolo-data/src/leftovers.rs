@@ -31,8 +31,8 @@ pub(crate) struct Waiting {
 /// The wait of one key.
 pub(crate) struct Wait {
     bytes: usize,
-    /// The lifetime of the collection, if that had no members.
-    emptied: Option<Lifetime>,
+    /// The lifetime, if it was to go and hid nothing any more.
+    bare: Option<Lifetime>,
     /// The writes that this node had when it first found the collection so.
     since: Arc<VersionVector>,
 }
@@ -92,49 +92,68 @@ pub(crate) fn free(
         }
         return Ok(is_over);
     }
-    let emptied = lifetime.filter(|_| found.of().is_none());
-    let waited = waited.filter(|wait| wait.emptied == emptied);
+    let is_emptied = lifetime.is_some() && found.of().is_none();
+    let is_spare = is_emptied || lifetime.is_some_and(|it| it.expires().is_none());
+    let is_stable = knowledge.is_stable(&record.to_bytes());
+    // The writes that removed the members are no records, so all writes until then must be stable.
+    // A node that got the delete of the lifetime before them would show the members again.
+    let is_leaving = is_emptied || is_spare && is_stable;
+    // On a table that is catching up, `seen` may lack some of these writes.
+    let is_whole = !transaction.records.is_catching_up();
+    let bare = lifetime.filter(|_| is_whole && is_leaving && found.remains().next().is_none());
+    let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
     let since = waited.map_or_else(|| Arc::clone(&knowledge.seen), |wait| wait.since);
-    // The write that emptied a collection is no record, so all writes until then must be stable.
-    let is_settled = knowledge.is_stable(&record.to_bytes())
-        && emptied.is_none_or(|it| it.has_ended() || knowledge.stable.includes(&since));
+    let is_settled = is_whole && is_stable && knowledge.stable.includes(&since);
     let may_fit = waiting.too_large.take_if(|key| **key == *found.key()).is_none();
-    let parts = found.remains().chain(emptied.map(|_| record));
+    let parts = found.remains().chain(is_leaving.then_some(record));
     let bytes = if may_fit { waiting.room_for(parts, knowledge) } else { None };
     // Members that a new collection under the same key has replaced wait for nothing.
-    let members_wait = !is_settled && lifetime.is_some_and(Lifetime::has_ended);
+    let members_wait = !is_stable && lifetime.is_some_and(Lifetime::has_ended);
+    let waits = |name: &[u8], is_reset: bool| {
+        bytes.is_some() && if is_reset { !knowledge.is_stable(name) } else { members_wait }
+    };
     let before = transaction.written();
-    let mut is_clear = true;
     let mut remains = found.remains();
-    for part in remains.by_ref().take(knowledge.limits.step) {
+    let is_clear = delete_unless(transaction, remains.by_ref().take(knowledge.limits.step), waits)?;
+    let has_more = remains.next().is_some();
+    if has_more && transaction.written() > before {
+        // A step for short memory allows no waiting. That says nothing about the key's size.
+        if bytes.is_none() && knowledge.limits.waiting_bytes > 0 {
+            waiting.too_large = Some(found.key().into());
+        }
+        return Ok(true);
+    }
+    // The lifetime hides the remains, so it never goes before them. One that has members overrules
+    // earlier expiries, and grows only with the live data, so it stays at least until it is stable.
+    let is_alone = is_clear && !has_more;
+    let alone = || waiting.room_for(is_leaving.then_some(record).into_iter(), knowledge);
+    let bytes = if is_alone { alone() } else { bytes };
+    if is_alone && is_leaving && (is_settled || bytes.is_none()) {
+        transaction.delete_part(record)?;
+    } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
+        waiting.bytes += bytes;
+        waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
+    }
+    Ok(false)
+}
+
+/// Deletes each of `parts`, unless it `waits`. That gets the name of the record, and true for a
+/// reset. Returns true if none is left.
+fn delete_unless<'p>(
+    transaction: &mut Transaction<'_>,
+    parts: impl Iterator<Item = PartKey<'p>>,
+    waits: impl Fn(&[u8], bool) -> bool,
+) -> Result<bool, TransactionError> {
+    let mut is_clear = true;
+    for part in parts {
         let name = part.to_bytes();
         let is_reset = transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
         // No delete reaches a field whose own expiry has passed. The core removes it.
-        let waits = is_reset.is_none_or(|is_reset| {
-            bytes.is_some() && if is_reset { !knowledge.is_stable(&name) } else { members_wait }
-        });
-        if waits {
+        if is_reset.is_none_or(|is_reset| waits(&name, is_reset)) {
             is_clear = false;
         } else {
             transaction.delete_part(part)?;
         }
     }
-    let has_more = remains.next().is_some();
-    if has_more && transaction.written() > before {
-        if bytes.is_none() {
-            waiting.too_large = Some(found.key().into());
-        }
-        return Ok(true);
-    }
-    // The lifetime hides the remains, so it goes with the last of them. One that has members
-    // overrules earlier expiries, and grows only with the live data, so it waits in any case.
-    let is_spare = emptied.is_some() || lifetime.is_some_and(|it| it.expires().is_none());
-    let may_go = is_settled || emptied.is_some() && bytes.is_none();
-    if is_spare && may_go && is_clear && !has_more {
-        transaction.delete_part(record)?;
-    } else if let Some(bytes) = bytes.filter(|_| !is_clear || emptied.is_some()) {
-        waiting.bytes += bytes;
-        waiting.keys.insert(found.key().into(), Wait { bytes, emptied, since });
-    }
-    Ok(false)
+    Ok(is_clear)
 }

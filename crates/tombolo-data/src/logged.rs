@@ -7,8 +7,8 @@
 //! request that wrote.
 
 use crate::call::{Call, Procedure};
-use crate::commit::{Writer, is_bookkeeping};
-use crate::rules::Pressure;
+use crate::commit::Writer;
+use crate::room::Room;
 use crate::subject::Subject;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
@@ -95,7 +95,7 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Parses the result of [`Round::finish`].
+    /// Parses the result of [`NewEntry::finish`].
     ///
     /// # Errors
     ///
@@ -106,17 +106,18 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Requests that become one entry; from [`Writer::round`]. It needs no lock, because the table
-/// changes only by entries, and a table has one round at a time.
-pub struct Round<'r> {
+/// The entry of a round while it is computed; from [`Writer::begin_entry`]. It needs no lock,
+/// because the table changes only by entries, and a table has one round at a time.
+pub struct NewEntry<'r> {
     transaction: Transaction<'r>,
-    pressure: Pressure,
+    /// The room before the writes of the round.
+    room: Room,
     /// The entry so far.
     entry: Vec<u8>,
     has_steps: bool,
 }
 
-impl Round<'_> {
+impl NewEntry<'_> {
     /// Executes a request. Returns its result, unless it has written: then the entry has that.
     pub fn execute(
         &mut self,
@@ -124,24 +125,18 @@ impl Round<'_> {
         call: &Call<'_>,
         run: &Procedure<'_>,
     ) -> Option<Result<Vec<u8>, Refused>> {
-        let pressure = self.pressure.max(call.pressure);
+        let pending = self.transaction.writes.as_ref().map_or(0, |writes| writes.bytes());
+        let pressure = self.room.pressure.max(call.pressure);
+        let room = Room { pressure, held: self.room.held + pending, ..self.room };
         let start = self.transaction.start;
         let entry = &mut self.entry;
         let result = self.transaction.attempt(|transaction| {
-            let writes = transaction.writes.as_ref().expect("a round may write");
-            let is_changed = |key| match call.condition.has_read_members(key) {
-                true => writes.concern(key),
-                false => writes.concern_watched(key),
-            };
-            if call.condition.keys().any(is_changed) {
-                return Err(Refused::Changed);
-            }
             let answer = call.run(transaction, run)?;
             let step = step(transaction, Some(id), &answer);
             if step.writes.is_empty() {
                 return Ok(Some(answer));
             }
-            if !has_room(transaction, &step, pressure) {
+            if !fits(room, transaction, &step) {
                 return Err(Refused::Memory);
             }
             append(entry, &step);
@@ -192,42 +187,32 @@ fn step<'t>(transaction: &'t Transaction<'_>, id: Option<RequestId>, answer: &'t
     Step { request, answer, unique: transaction.start.unique, writes: writes.collect() }
 }
 
-/// Returns true if the memory allows the writes of a step. A strict table evicts nothing.
-fn has_room(transaction: &Transaction<'_>, step: &Step<'_>, pressure: Pressure) -> bool {
+/// Returns true if `room` allows the writes of a step. A strict table evicts nothing.
+fn fits(room: Room, transaction: &Transaction<'_>, step: &Step<'_>) -> bool {
     let Transaction { records, start, .. } = transaction;
-    let pending = transaction.writes.as_ref().map_or(0, |writes| writes.bytes());
-    let grows = |(record, change): (&[u8], Change<'_>)| {
+    let replaced = |record: &[u8]| {
         let mut held = None;
         records.read(record, start.now, &mut |entry| held = entry.value.map(<[u8]>::len));
-        change.value().is_some_and(|value| {
-            crate::commit::grows(record, value, held, pressure)
-                && !is_bookkeeping(record, value, *records, start.now)
-        })
+        held
     };
-    pressure < Pressure::Full && records.bytes().saturating_add(pending) <= start.rules.max_bytes
-        || !step.writes.iter().map(Logged::change).any(grows)
+    let changes = step.writes.iter().map(Logged::change);
+    room.allows(room.needed(changes, replaced, *records, start.now), false)
 }
 
 impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Begins a round at `time`, or at the time of the last entry if that is later. The entry will
     /// be appended to `entry`.
-    pub fn round(&mut self, time: Millis, mut entry: Vec<u8>) -> Round<'r> {
+    pub fn begin_entry(&mut self, time: Millis, mut entry: Vec<u8>) -> NewEntry<'r> {
         assert!(self.keyspace.rules.is_strict, "only a strict table has a log");
         self.now = time.max(self.keyspace.time);
         let transaction = self.begin();
         append(&mut entry, &Head { after: self.table.logged(), time: transaction.start.now.0 });
-        Round { transaction, pressure: self.pressure, entry, has_steps: false }
-    }
-
-    /// Returns true if a key that a call watches may have come and gone, unseen by its asker.
-    pub fn has_missed(&self, call: &Call<'_>) -> bool {
-        let checked = call.condition.checked(Incarnation::LOG);
-        checked.is_some_and(|checked| !self.keyspace.recent.spares(call.condition.keys(), checked))
+        NewEntry { transaction, room: self.room(), entry, has_steps: false }
     }
 
     /// Adds a short step of removing what readers do not see any more to a round without requests.
     /// Returns true if another step should follow at once.
-    pub fn clean_in(&mut self, round: &mut Round<'_>) -> bool {
+    pub fn clean_in(&mut self, round: &mut NewEntry<'_>) -> bool {
         let limits = self.table.limits();
         let cleaner = &mut self.keyspace.cleaner;
         cleaner.begin_round(self.records, round.transaction.start.now, limits.max_drift, true);

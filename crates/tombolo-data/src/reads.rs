@@ -62,6 +62,11 @@ impl Reads {
         Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
     }
 
+    /// Returns true if arrivals matter.
+    pub(crate) fn is_watch(&self) -> bool {
+        self.checked.is_some()
+    }
+
     /// Requires also that `leader` makes the writes.
     pub(crate) fn note_leader(&mut self, leader: Incarnation) {
         self.leader = Some(leader.0);

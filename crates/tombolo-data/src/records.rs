@@ -190,6 +190,10 @@ pub trait Collection: Send + Sync {
     /// value below one, that was written concurrently with the expiry and outlives it.
     fn remnants(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)>;
 
+    /// The records that have expired at `now`, and still count for their field: a concurrent write
+    /// keeps it alive. They would stop counting with its next write.
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)>;
+
     /// The records of the members of all types.
     fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_>;
 

@@ -37,6 +37,12 @@ impl Rules {
         }
     }
 
+    /// Returns true if only the leader may execute a write that asks for `order`.
+    #[inline]
+    pub fn needs_leader(self, order: Order) -> bool {
+        order == Order::Leader || self.is_ordered
+    }
+
     /// Returns the expiry of a value that is written at `now` with the expiry `own`, or without.
     #[inline]
     pub(crate) fn expiry(self, own: Option<Millis>, now: Millis) -> Option<Millis> {

@@ -10,16 +10,14 @@ use std::collections::BTreeSet;
 use tombolo_core::Millis;
 
 /// Returns the records whose new values keep the rank of their old ones, and so lose against a
-/// write that has not arrived yet. There are none unless the transaction spares records.
+/// write that has not arrived yet. `None` unless the transaction spares records.
 #[inline]
 pub(crate) fn yielding<'w>(
     writes: &'w Writes,
     records: &dyn Records,
     now: Millis,
-) -> BTreeSet<&'w [u8]> {
-    if writes.is_spared.is_none() {
-        return BTreeSet::new();
-    }
+) -> Option<BTreeSet<&'w [u8]>> {
+    writes.is_spared.as_ref()?;
     let yields = |record: &&[u8]| match Subject::of(record) {
         Subject { aspect: Aspect::String, .. } => true,
         // The rank has the time of the old value, so a lifetime that hides one hides both.
@@ -34,7 +32,7 @@ pub(crate) fn yielding<'w>(
         }
         _ => false,
     };
-    writes.iter().map(|(record, _)| record).filter(yields).collect()
+    Some(writes.iter().map(|(record, _)| record).filter(yields).collect())
 }
 
 impl Transaction<'_> {

@@ -64,9 +64,10 @@ pub fn rewrite(
     // The read makes the commit depend on what the record holds.
     transaction.read_to_replace(record);
     let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
-    transaction.write(record, kind, value.unwrap_or_default(), expires())?;
+    let expires = expires();
+    transaction.write(record, kind, value.unwrap_or_default(), expires)?;
     if !transaction.is_reserved(record) {
-        transaction.remove_members(record)?;
+        transaction.make_way_for_string(record, value.is_some() && expires.is_none())?;
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ impl Transaction<'_> {
         }
         self.check_members(key)?;
         self.write(key, Kind::Put(None), value, expires.map(millis_at))?;
-        self.remove_members(key).map(drop)
+        self.make_way_for_string(key, expires.is_none())
     }
 
     /// Appends to the string under `key`, as [`Transaction::update`] does. Returns the new length.

@@ -338,9 +338,17 @@ impl<'a> Transaction<'a> {
         (self.hits, self.misses)
     }
 
-    /// Returns true if `condition` holds. It must then also hold at the commit.
+    /// Returns true if `condition` holds, also after the writes of earlier requests in this
+    /// transaction. It must then also hold at the commit.
     pub(crate) fn requires(&mut self, condition: &Reads) -> bool {
-        let holds = condition.hold(self.records, self.start.now);
+        let is_written = |key| {
+            self.writes.as_ref().is_some_and(|writes| match condition.has_read_members(key) {
+                true => writes.concern(key),
+                false => writes.concern_watched(key),
+            })
+        };
+        let holds =
+            !condition.keys().any(is_written) && condition.hold(self.records, self.start.now);
         if let Some(reads) = self.reads.as_mut().filter(|_| holds) {
             reads.note_all(condition);
         }

@@ -3,9 +3,10 @@
 use crate::rules::Charter;
 use crate::types::Seat;
 use crate::versions::IDENTITY;
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use tombolo_platform::disk::{self, Kind, disk, exists};
+use tombolo_platform::task;
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) struct Directory(pub(crate) PathBuf);
@@ -13,12 +14,12 @@ pub(crate) struct Directory(pub(crate) PathBuf);
 impl Directory {
     /// Reads the seat and the group of this node. `None` if it has never been bound to one.
     pub(crate) fn identity(&self) -> io::Result<Option<(Seat, Charter)>> {
-        let bytes = match fs::read(self.0.join("identity")) {
+        let bytes = match disk::read(&self.0.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // `create` leaves `identity.tmp`, so that a crash before `bind` is no loss.
-                let is_lost = self.0.exists()
-                    && !self.0.join("identity.tmp").exists()
-                    && paths(&self.0)?.iter().any(|path| path.join("log").exists());
+                let is_lost = exists(&self.0)
+                    && !exists(&self.0.join("identity.tmp"))
+                    && disk().list(&self.0)?.iter().any(|path| exists(&path.join("log")));
                 let missing = || io::Error::other("the file `identity` is missing");
                 return if is_lost { Err(missing()) } else { Ok(None) };
             }
@@ -37,13 +38,14 @@ impl Directory {
         let mut bytes =
             postcard::to_extend(&(seat, charter), IDENTITY.to_vec()).map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
-        tombolo_disk::save(&self.0.join("identity"), &bytes)?;
+        disk::save(&self.0.join("identity"), &bytes)?;
         // Only a new seat has the marker.
-        let _ = fs::remove_file(self.0.join("identity.tmp"));
+        let _ = disk().remove_file(&self.0.join("identity.tmp"));
         let Some(previous) = previous else { return Ok(()) };
-        let is_older =
-            |path: &PathBuf| path.is_dir() && *path != previous && *path != self.of(seat);
-        paths(&self.0)?.into_iter().filter(is_older).try_for_each(fs::remove_dir_all)
+        let mut older = disk().list(&self.0)?;
+        older.retain(|path| disk().kind(path) == Some(Kind::Directory));
+        older.retain(|path| *path != previous && *path != self.of(seat));
+        older.iter().try_for_each(|path| disk().remove_dir_all(path))
     }
 
     /// Returns the directory of a seat.
@@ -54,8 +56,8 @@ impl Directory {
     /// Creates the directory of a new seat.
     pub(crate) fn create(&self, seat: Seat) -> io::Result<PathBuf> {
         let dir = self.of(seat);
-        tombolo_disk::create_dir(&dir, 0o700)?;
-        tombolo_disk::save(&self.0.join("identity.tmp"), &[])?;
+        disk::create_dir(&dir, 0o700)?;
+        disk::save(&self.0.join("identity.tmp"), &[])?;
         Ok(dir)
     }
 
@@ -65,7 +67,8 @@ impl Directory {
         let is_unfinished = |path: &PathBuf| {
             path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"snapshot-"))
         };
-        paths(&dir)?.into_iter().filter(is_unfinished).try_for_each(fs::remove_file)?;
+        let mut unfinished = disk().list(&dir)?.into_iter().filter(is_unfinished);
+        unfinished.try_for_each(|path| disk().remove_file(&path))?;
         Ok(dir)
     }
 }
@@ -74,20 +77,17 @@ fn checksum(bytes: &[u8]) -> [u8; 8] {
     xxh3_64(bytes).to_le_bytes()
 }
 
-fn paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
-}
-
 /// Runs work on a thread that may block.
 pub(crate) async fn blocking<R: Send + 'static>(
     work: impl FnOnce() -> io::Result<R> + Send + 'static,
 ) -> io::Result<R> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn a_lost_identity_is_a_fault_and_a_crash_before_the_first_is_none() {

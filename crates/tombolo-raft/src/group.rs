@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
+use tombolo_platform::task;
 use tombolo_status::StrictStatus;
 
 /// Error of a node that does not lead any more. Its command may be committed all the same.
@@ -118,7 +119,7 @@ impl Group {
                 let replica = self.replica().filter(|replica| replica.seat == seat);
                 let network = Arc::clone(&self.network);
                 let from = from.to_owned();
-                tokio::spawn(async move {
+                task::spawn(async move {
                     let result = async { replica?.serve(call).await }.await;
                     network.send(&from, &Message::Return(number, result));
                 });

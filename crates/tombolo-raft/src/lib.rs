@@ -4,8 +4,10 @@
 //! the snapshots on disk, the calls between nodes, the founding of the group, the choice of its
 //! voters, and the recovery from a lost majority. It does not know what the entries mean: see
 //! [`Host`].
+#![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod directory;
+mod formats;
 mod group;
 mod host;
 mod log;
@@ -14,6 +16,7 @@ mod manager;
 mod network;
 mod replica;
 mod rules;
+mod runtime;
 mod snapshot;
 mod status;
 mod types;

@@ -8,11 +8,12 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder, StoredMembership};
-use parking_lot::Mutex;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tokio::sync::Mutex;
+use tombolo_platform::task::block_on;
 
 /// Size of a command from which it is applied on a thread that may block.
 const LARGE: usize = 256 << 10;
@@ -73,13 +74,20 @@ impl Machine {
         self.0.saved.load(Relaxed).max(LEAST_GROWTH)
     }
 
-    /// Ends the changes of the host's state, and returns its place. It blocks.
-    pub(crate) fn release(&self) -> Option<Meta> {
-        self.0.place.lock().take()
+    /// Returns true if a restart would lack the state up to `id`, because no snapshot on disk has
+    /// it. Returns false while the snapshot is replaced, because a disk that hangs must not hold up
+    /// the caller.
+    pub(crate) fn lacks_snapshot_of(&self, id: LogId) -> bool {
+        self.dir().is_some() && self.0.kept.try_lock().is_ok_and(|kept| *kept < Some(id))
+    }
+
+    /// Ends the changes of the host's state, and returns its place.
+    pub(crate) async fn release(&self) -> Option<Meta> {
+        self.0.place.lock().await.take()
     }
 
     fn install(&self, mut snapshot: Snapshot, meta: Meta) -> io::Result<()> {
-        let mut place = self.0.place.lock();
+        let mut place = block_on(self.0.place.lock());
         let place = place.as_mut().ok_or_else(released)?;
         self.keep(&mut snapshot, &meta)?;
         self.0.host.install(Some(&mut snapshot.state()?.1 as &mut dyn Read))?;
@@ -91,7 +99,7 @@ impl Machine {
 
     /// Keeps a snapshot, unless a later one was installed while it was written.
     fn keep(&self, snapshot: &mut Snapshot, meta: &Meta) -> io::Result<()> {
-        let mut kept = self.0.kept.lock();
+        let mut kept = block_on(self.0.kept.lock());
         if meta.last_log_id >= *kept {
             snapshot.keep()?;
             *kept = meta.last_log_id;
@@ -100,9 +108,11 @@ impl Machine {
         Ok(())
     }
 
-    fn apply_one(&self, Entry { log_id, payload }: Entry) -> io::Result<()> {
-        let mut place = self.0.place.lock();
+    async fn apply_one(&self, Entry { log_id, payload }: Entry) -> io::Result<()> {
+        let mut place = self.0.place.lock().await;
         let place = place.as_mut().ok_or_else(released)?;
+        let applied = place.last_log_id.map(|id| id.index);
+        assert!(applied < Some(log_id.index), "entries are applied once, and in their order");
         match payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(command) => {
@@ -118,8 +128,8 @@ impl Machine {
         Ok(())
     }
 
-    fn place(&self) -> Meta {
-        self.0.place.lock().clone().unwrap_or_default()
+    async fn place(&self) -> Meta {
+        self.0.place.lock().await.clone().unwrap_or_default()
     }
 }
 
@@ -132,7 +142,7 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembershipOf<Types>)> {
-        let place = self.place();
+        let place = self.place().await;
         Ok((place.last_log_id, place.last_membership))
     }
 
@@ -143,9 +153,9 @@ impl RaftStateMachine<Types> for Machine {
         while let Some((entry, responder)) = entries.next().await.transpose()? {
             if matches!(&entry.payload, EntryPayload::Normal(it) if it.0.len() >= LARGE) {
                 let machine = self.clone();
-                blocking(move || machine.apply_one(entry)).await?;
+                blocking(move || block_on(machine.apply_one(entry))).await?;
             } else {
-                self.apply_one(entry)?;
+                self.apply_one(entry).await?;
                 // A long log must not keep the thread from its links.
                 tokio::task::coop::consume_budget().await;
             }
@@ -158,12 +168,13 @@ impl RaftStateMachine<Types> for Machine {
         self.0.grown.store(0, Relaxed);
         // A node without a directory never leads, so nobody would read its snapshot.
         let capture = Mutex::new(self.dir().map(|_| self.0.host.capture()));
-        Builder { machine: self.clone(), meta: self.place(), capture }
+        Builder { machine: self.clone(), meta: self.place().await, capture }
     }
 
     async fn install_snapshot(&mut self, meta: &Meta, snapshot: Snapshot) -> io::Result<()> {
         let machine = self.clone();
         let meta = meta.clone();
+        tracing::info!("installing the leader's snapshot of the strict tables");
         blocking(move || machine.install(snapshot, meta)).await
     }
 

@@ -17,9 +17,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
+use tombolo_platform::random;
+use tombolo_platform::task;
 use tombolo_status::{StrictMember, StrictStatus};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -55,11 +57,7 @@ impl Group {
     /// is a directory for the group alone, which is created once there is one.
     pub async fn run(self: Arc<Self>, dir: Option<PathBuf>, stop: impl Future<Output = ()>) {
         let mut manager = Manager {
-            standing: Standing {
-                seat: rand::random(),
-                can_vote: dir.is_some(),
-                ..Standing::default()
-            },
+            standing: Standing { seat: random(), can_vote: dir.is_some(), ..Standing::default() },
             directory: dir.map(|dir| Arc::new(Directory(dir))),
             group: Arc::clone(&self),
             fault: None,
@@ -129,6 +127,8 @@ impl Manager {
     }
 
     async fn start_replica(&mut self) -> io::Result<()> {
+        assert!(self.standing.charter.is_some(), "a node is bound before its seat takes a step");
+        assert!(self.group.replica().is_none(), "a node has one seat at a time");
         let replica =
             Replica::start(&self.group.network, self.directory.clone(), self.standing.seat);
         let replica = Arc::new(replica.await?);
@@ -169,7 +169,7 @@ impl Manager {
         }
         // It may have had entries, and so must not give way to another group.
         self.standing.has_entries = self.standing.charter.is_some();
-        self.standing.seat = rand::random();
+        self.standing.seat = random();
         self.standing.can_vote = false;
         self.standing.has_fault = self.fault.is_some();
     }
@@ -179,7 +179,7 @@ impl Manager {
         self.stop_replica().await;
         if self.standing.charter.replace(charter.clone()).is_some() {
             tracing::warn!("this node gives up its strict tables, and takes those of its peers");
-            self.standing.seat = rand::random();
+            self.standing.seat = random();
         }
         self.standing.has_entries = false;
         if let Some(directory) = self.directory.clone() {
@@ -234,7 +234,7 @@ impl Manager {
         let host = Arc::clone(&self.group.network.host);
         replica.stop_at_the_end(&*host).await?;
         host.skip_lost()?;
-        let seat = rand::random();
+        let seat = random();
         let founders = [(seat, self.group.name.clone())].into();
         let charter = Charter { recoveries: old.recoveries + 1, founders, ..old };
         create_seat(directory, seat, charter.clone(), Some(&*host)).await?;
@@ -256,6 +256,9 @@ impl Manager {
         let metrics = replica.as_ref().map(|replica| replica.metrics());
         let mut last_entry = None;
         if let (Some(replica), Some(metrics)) = (&replica, &metrics) {
+            assert_eq!(replica.seat, self.standing.seat, "peers are told the seat that runs");
+            let has_disk = replica.machine.dir().is_some();
+            assert_eq!(self.standing.can_vote, has_disk, "only a seat on disk offers to vote");
             last_entry = replica.log.clone().get_log_state().await?.last_log_id;
             self.standing.has_entries |= metrics.last_log_index.is_some();
             self.begin(replica, metrics).await;
@@ -334,7 +337,7 @@ impl Manager {
             && let Ok(founders) = rules::founders(&self.present, self.around.expected)
             && rules::is_backed(seat, &self.present, self.around.expected)
         {
-            self.bind(Charter { id: rand::random(), recoveries: 0, founders }).await?;
+            self.bind(Charter { id: random(), recoveries: 0, founders }).await?;
             self.group.roused.notify_one();
         }
         Ok(())
@@ -391,7 +394,7 @@ impl Manager {
         let replica = Arc::clone(replica);
         // After an error a later tick decides anew.
         let change = async move { _ = replica.raft.change_membership(change, true).await };
-        self.changing = Some(tokio::spawn(change));
+        self.changing = Some(task::spawn(change));
     }
 
     /// Begins a snapshot when one is due, and drops the entries that the last one covers. Those
@@ -401,12 +404,15 @@ impl Manager {
         if replica.machine.is_due() {
             let _ = replica.raft.trigger().snapshot().await;
         }
-        let Some(covered) = metrics.snapshot.map(|id| id.index) else { return };
+        let Some(snapshot) = metrics.snapshot else { return };
+        let covered = snapshot.index;
         let has_room = replica.log.bytes() < 3 * replica.machine.allowed_growth();
         let matched = |node: &Standing| *metrics.replication.as_ref()?.get(&node.seat)?;
         let needed = self.present.values().filter_map(matched).map(|id| id.index).min();
         let last = needed.filter(|_| has_room).map_or(covered, |needed| needed.min(covered));
         if metrics.purged.map(|id| id.index) < Some(last) {
+            let is_kept = !replica.machine.lacks_snapshot_of(snapshot);
+            assert!(is_kept, "a purge never passes the snapshot on disk");
             let _ = replica.raft.trigger().purge_log(last).await;
         }
     }

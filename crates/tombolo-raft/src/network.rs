@@ -1,6 +1,7 @@
 //! The messages between the nodes of a group, and the calls of `openraft` over them.
 
 use crate::directory::blocking;
+use crate::formats::{Appended, Candidacy, Span};
 use crate::host::Host;
 use crate::rules::Standing;
 use crate::snapshot::Snapshot;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
@@ -19,8 +20,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::Instant;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tombolo_platform::random;
 use tombolo_status::StrictMember;
 
 /// Bytes of a snapshot in one call.
@@ -49,8 +51,8 @@ pub(crate) struct Hello {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Call {
     Append(AppendEntriesRequest<Types>),
-    PreVote(VoteRequest<Types>),
-    Vote(VoteRequest<Types>),
+    PreVote(Candidacy),
+    Vote(Candidacy),
     Transfer(TransferLeaderRequest<Types>),
     /// A piece of the snapshot with this random number, at this offset.
     Piece(u64, u64, Bytes),
@@ -60,7 +62,7 @@ pub(crate) enum Call {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Return {
-    Append(AppendEntriesResponse<Types>),
+    Append(Appended),
     Vote(VoteResponse<Types>),
     Transfer(TransferLeaderResponse<Types>),
     Piece,
@@ -87,7 +89,7 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(host: Arc<dyn Host>) -> Network {
         // A late result for the process before this one must not pass for that of a new call.
-        Network { host, peers: Mutex::default(), calls: rand::random::<u64>().into() }
+        Network { host, peers: Mutex::default(), calls: random().into() }
     }
 
     pub(crate) fn send(&self, to: &str, message: &Message) {
@@ -179,35 +181,37 @@ impl RaftNetworkV2<Types> for Client {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Called<AppendEntriesResponse<Types>> {
+    ) -> Called<AppendResult<Types>> {
+        let asked = Span::of(&request);
         let result = self.0.call(self.1, Call::Append(request)).await;
-        if let Some(Return::Append(it)) = result { Ok(it) } else { unreachable() }
+        let Some(Return::Append(appended)) = result else { return unreachable() };
+        appended.result(asked).map_or_else(unreachable, Ok)
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Called<VoteResponse<Types>> {
-        let result = self.0.call(self.1, Call::Vote(request)).await;
+        let result = self.call_within(&option, Call::Vote(request.into())).await;
         if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Called<VoteResponse<Types>> {
-        let result = self.0.call(self.1, Call::PreVote(request)).await;
+        let result = self.call_within(&option, Call::PreVote(request.into())).await;
         if let Some(Return::Vote(it)) = result { Ok(it) } else { unreachable() }
     }
 
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<Types>,
-        _: RPCOption,
+        option: RPCOption,
     ) -> Called<TransferLeaderResponse<Types>> {
-        let result = self.0.call(self.1, Call::Transfer(request)).await;
+        let result = self.call_within(&option, Call::Transfer(request)).await;
         if let Some(Return::Transfer(it)) = result { Ok(it) } else { unreachable() }
     }
 
@@ -228,8 +232,14 @@ impl RaftNetworkV2<Types> for Client {
 }
 
 impl Client {
+    /// Makes a call that `openraft` repeats without waiting for its end. Such calls must not pile
+    /// up before a node whose disk hangs.
+    async fn call_within(&self, option: &RPCOption, call: Call) -> Option<Return> {
+        timeout(option.hard_ttl(), self.0.call(self.1, call)).await.ok()?
+    }
+
     async fn send_snapshot(&self, vote: Vote, mut snapshot: Snapshot) -> Option<Return> {
-        let number = rand::random();
+        let number = random();
         let mut offset = 0;
         loop {
             let read = blocking(move || Ok((snapshot.piece(offset, PIECE)?, snapshot)));
@@ -290,8 +300,8 @@ mod tests {
         let append = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: None };
         for call in [
             Call::Append(append),
-            Call::PreVote(VoteRequest::new(vote, last)),
-            Call::Vote(VoteRequest::new(vote, last)),
+            Call::PreVote(VoteRequest::new(vote, last).into()),
+            Call::Vote(VoteRequest::new(vote, last).into()),
             Call::Transfer(TransferLeaderRequest::new(vote, 6, last)),
             Call::Piece(6, 7, Bytes::from_static(b"piece")),
             Call::Install(6, vote),
@@ -299,10 +309,10 @@ mod tests {
             check("raft-call", &Message::Call(8, 9, call));
         }
         for result in [
-            Return::Append(AppendEntriesResponse::Success),
-            Return::Append(AppendEntriesResponse::PartialSuccess(last)),
-            Return::Append(AppendEntriesResponse::Conflict),
-            Return::Append(AppendEntriesResponse::HigherVote(vote)),
+            Return::Append(Appended::All),
+            Return::Append(Appended::UpTo(last)),
+            Return::Append(Appended::Conflict),
+            Return::Append(Appended::HigherVote(vote)),
             Return::Vote(VoteResponse::new(vote, last, true)),
             Return::Transfer(Ok(())),
             Return::Piece,

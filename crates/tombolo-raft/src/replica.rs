@@ -1,6 +1,7 @@
 //! One seat of the group while it runs: `openraft`, with its log and its state machine.
 
 use crate::directory::{Directory, blocking};
+use crate::formats::{Appended, Span};
 use crate::host::Host;
 use crate::log::Log;
 use crate::machine::Machine;
@@ -49,7 +50,7 @@ fn config() -> Config {
         allow_log_reversion: Some(true),
         // The followers flush while the leader does.
         broadcast_submitted_on_append: Some(true),
-        backoff: "50ms ...200ms".to_owned(),
+        backoff: Some("50ms ...200ms".to_owned()),
         // The manager compacts the log, by its bytes.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
@@ -111,17 +112,19 @@ impl Replica {
         // An error means that it has stopped before.
         let _ = self.raft.shutdown().await;
         self.log.close().await;
-        let machine = self.machine.clone();
-        blocking(move || Ok(machine.release())).await.ok()?
+        self.machine.release().await
     }
 
     /// Executes the call of another node.
     pub(crate) async fn serve(&self, call: Call) -> Option<Return> {
         let raft = &self.raft;
         Some(match call {
-            Call::Append(request) => Return::Append(raft.append_entries(request).await.ok()?),
-            Call::PreVote(request) => Return::Vote(raft.pre_vote(request).await.ok()?),
-            Call::Vote(request) => Return::Vote(raft.vote(request).await.ok()?),
+            Call::Append(request) => {
+                let asked = Span::of(&request);
+                Return::Append(Appended::new(asked, raft.append_entries(request).await.ok()?))
+            }
+            Call::PreVote(it) => Return::Vote(raft.pre_vote(it.to(self.vote())).await.ok()?),
+            Call::Vote(it) => Return::Vote(raft.vote(it.to(self.vote())).await.ok()?),
             Call::Transfer(it) => Return::Transfer(raft.handle_transfer_leader(it).await.ok()?),
             Call::Piece(number, offset, piece) => {
                 let begun = if offset == 0 { None } else { Some(self.take_arriving(number)?) };
@@ -142,6 +145,10 @@ impl Replica {
                 Return::Install(raft.install_full_snapshot(vote, checked.await.ok()?).await.ok()?)
             }
         })
+    }
+
+    fn vote(&self) -> Vote {
+        self.raft.metrics().borrow_watched().vote
     }
 
     fn take_arriving(&self, number: u64) -> Option<Snapshot> {
@@ -174,6 +181,8 @@ pub(crate) async fn create_seat(
     charter: Charter,
     host: Option<&dyn Host>,
 ) -> io::Result<()> {
+    let is_alone = charter.founders.keys().eq([&seat]);
+    assert!(host.is_none() || is_alone, "a seat that brings its own state is the only founder");
     let within = Arc::clone(&directory);
     let mut log = blocking(move || Log::create(&within.create(seat)?)).await?;
     let vote = Vote::new(1, seat);

@@ -2,10 +2,9 @@
 
 use crate::types::Meta;
 use crate::versions::SNAPSHOT;
-use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
-use tombolo_disk::NewFile;
+use tombolo_platform::disk::{NewFile, disk};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Bytes at the end of a snapshot: the end of the state, and the checksum of all before.
@@ -47,7 +46,7 @@ impl Snapshot {
     pub(crate) fn create(dir: Option<&Path>) -> io::Result<Snapshot> {
         let temporary = dir.map(|dir| NewFile::create(&dir.join("snapshot"))).transpose()?;
         let bytes: Box<dyn Medium> = match &temporary {
-            Some(new) => Box::new(new.file().try_clone()?),
+            Some(new) => Box::new(new.reopen()?),
             None => Box::new(Cursor::new(Vec::new())),
         };
         Ok(Snapshot { bytes, temporary })
@@ -55,7 +54,7 @@ impl Snapshot {
 
     /// Opens the snapshot that is kept in `dir`, if there is one, and checks all of it.
     pub(crate) fn open(dir: &Path) -> io::Result<Option<(Snapshot, Meta)>> {
-        let mut snapshot = match File::open(dir.join("snapshot")) {
+        let mut snapshot = match disk().open(&dir.join("snapshot")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => Snapshot { bytes: Box::new(file?), temporary: None },
         };

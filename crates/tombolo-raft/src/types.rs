@@ -1,5 +1,6 @@
 //! The types that `openraft` is instantiated with.
 
+use crate::runtime::OnPlatform;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -18,7 +19,9 @@ impl fmt::Display for Command {
     }
 }
 
-openraft::declare_raft_types!(pub(crate) Types: D = Command, R = (), NodeId = Seat, Node = String);
+openraft::declare_raft_types!(
+    pub(crate) Types: D = Command, R = (), NodeId = Seat, Node = String, AsyncRuntime = OnPlatform
+);
 
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<Types>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<Types>;

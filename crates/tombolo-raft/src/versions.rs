@@ -1,9 +1,9 @@
 //! The versions of the group's files. Each begins with a line that names its version, and ends with
 //! the XXH3 of all bytes before. Later versions must keep both, or they are taken for damage.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
+use tombolo_platform::disk::disk;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(crate) const IDENTITY: &[u8] = b"tombolo identity 1\n";
@@ -26,14 +26,15 @@ pub(crate) fn obstacle(file: &Path, known: &[u8]) -> Option<String> {
 }
 
 fn is_of_another_version(path: &Path, known: &[u8]) -> io::Result<bool> {
-    let mut file = File::open(path)?;
+    let mut file = disk().open(path)?;
     let mut first = vec![0; known.len()];
     file.read_exact(&mut first)?;
     if first == known {
         return Ok(false);
     }
+    let len = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
-    let mut body = BufReader::new((&file).take(file.metadata()?.len().saturating_sub(8)));
+    let mut body = BufReader::new((&mut file).take(len.saturating_sub(8)));
     let mut hash = Xxh3::new();
     while let piece @ [_, ..] = body.fill_buf()? {
         hash.update(piece);
@@ -41,7 +42,7 @@ fn is_of_another_version(path: &Path, known: &[u8]) -> io::Result<bool> {
         body.consume(count);
     }
     let mut checksum = [0; 8];
-    (&file).read_exact(&mut checksum)?;
+    file.read_exact(&mut checksum)?;
     Ok(hash.digest().to_le_bytes() == checksum)
 }
 

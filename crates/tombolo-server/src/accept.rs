@@ -1,7 +1,8 @@
 //! Failures to accept connections of clients.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Pause after a failure, because the next attempt would fail at once.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -91,10 +91,17 @@ pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError>
     })
 }
 
-/// Looks up a table to read it.
+/// Looks up a table that this node has loaded.
 pub(crate) fn filled_table(node: &Node, name: &str) -> Result<RawTable, OperationError> {
     let table = table(node, name)?;
     check_filled(&table).map(|()| table)
+}
+
+/// Looks up a table to read its records. It has every write that was acknowledged before the call,
+/// if it is strict.
+pub(crate) async fn table_to_read(node: &Node, name: &str) -> Result<RawTable, OperationError> {
+    let table = filled_table(node, name)?;
+    pass_barrier(&table).await.map(|()| table)
 }
 
 /// Refuses a table that waits for its first sync, because reads would miss records.
@@ -109,7 +116,7 @@ pub(crate) fn check_filled(table: &RawTable) -> Result<(), OperationError> {
 }
 
 /// Waits until this node has every acknowledged write of a strict table. That takes a majority.
-pub(crate) async fn pass_barrier(table: &RawTable) -> Result<(), OperationError> {
+async fn pass_barrier(table: &RawTable) -> Result<(), OperationError> {
     table.barrier(PATIENCE).await.map_err(|error| OperationError::of_request(error, PATIENCE))
 }
 

@@ -6,9 +6,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
+use tombolo_platform::net::Stream;
 
 use tombolo_tls::Tls;
 
@@ -17,13 +17,13 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 
 /// Connection of a client.
 pub(crate) enum Socket {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(Stream),
+    Tls(Box<TlsStream<Stream>>),
 }
 
 impl Socket {
     /// Returns the underlying TCP stream.
-    pub(crate) fn tcp(&self) -> &TcpStream {
+    pub(crate) fn tcp(&self) -> &Stream {
         match self {
             Socket::Plain(stream) => stream,
             Socket::Tls(stream) => stream.get_ref().0,
@@ -33,23 +33,20 @@ impl Socket {
     /// Prepares an accepted connection. If the node has a certificate, clients on other machines
     /// must use TLS; those that do not are sent `refusal`. Clients on this machine may choose.
     pub(crate) async fn open(
-        mut stream: TcpStream,
+        mut stream: Stream,
         tls: Option<&Tls>,
         refusal: &str,
     ) -> io::Result<Socket> {
         let Some(tls) = tls else { return Ok(Socket::Plain(stream)) };
         // A dual-stack socket reports an IPv4 client by a mapped address, so canonicalise it first.
         let is_local = stream.peer_addr()?.ip().to_canonical().is_loopback();
-        let first = async {
-            let mut first = [0];
-            // Only peek: the TLS handshake must still be able to read this byte.
-            stream.peek(&mut first).await.map(|_| first[0])
-        };
+        // Only peek: the TLS handshake must still be able to read this byte.
+        let first = stream.peek();
         // Local clients get no timeout, because pools may connect long before their first request.
         let first =
             if is_local { first.await? } else { timeout(HANDSHAKE_WITHIN, first).await?? };
         // TLS and plain clients share one port, and only the first byte tells them apart.
-        if first == tombolo_tls::FIRST_BYTE {
+        if first == Some(tombolo_tls::FIRST_BYTE) {
             let stream = timeout(HANDSHAKE_WITHIN, tls.accept(stream)).await??;
             return Ok(Socket::Tls(Box::new(stream)));
         }

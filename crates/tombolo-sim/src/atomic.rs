@@ -224,7 +224,11 @@ impl World {
                 && carries(process, other)
                 && carries(other, process)
         });
-        if whole && asked.reply.as_ref().is_some_and(|reply| !reply.is_done()) {
+        // An asker that has ended is no part of `whole`, and may have lost its leader or its table.
+        let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;
+        let may_be_done =
+            |reply: &Reply| reply.is_done() || has_ended && *reply == Reply::Uncertain;
+        if whole && !asked.reply.as_ref().is_none_or(may_be_done) {
             let text = format!("{id:?} was answered {:?} and is done by {by:?}", asked.reply);
             return Err(Violation { invariant, slots: vec![self.procs[process].slot], text });
         }

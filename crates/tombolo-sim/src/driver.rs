@@ -39,6 +39,7 @@ impl World {
             node: Node::new(settings, tables, born),
             alive: true,
             writable: BTreeSet::new(),
+            opened: BTreeSet::new(),
             fan_out: BTreeSet::new(),
             truth: BTreeMap::new(),
             discovered: false,
@@ -204,6 +205,7 @@ impl World {
 
     fn opened(&mut self, process: usize, table: TableId) {
         self.procs[process].writable.insert(table);
+        self.procs[process].opened.insert(table);
         let alone = self.procs[process].look(table, |t| t.contacts().next().is_none());
         let truth = self.procs[process].truth.entry(table).or_default();
         truth.opened_alone = alone.expect("the table exists");
@@ -228,9 +230,7 @@ impl World {
                 self.counts.syncs += 1;
                 let peer = self.by_incarnation[&peer];
                 // The peer may have dropped its open copy since it sent the response.
-                let were_open = self.procs[process].joined_peers.get(&peer);
-                let open = were_open.is_some_and(|tables| tables.contains(&table))
-                    || self.procs[peer].writable.contains(&table);
+                let open = self.procs[peer].opened.contains(&table);
                 let truth = self.procs[process].truth.entry(table).or_default();
                 truth.synced = true;
                 truth.synced_open |= open;

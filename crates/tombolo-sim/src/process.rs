@@ -29,6 +29,8 @@ pub struct Process {
     pub alive: bool,
     /// The tables that are open for writes.
     pub writable: BTreeSet<TableId>,
+    /// The tables that were ever writable, also if they have been dropped since.
+    pub opened: BTreeSet<TableId>,
     /// The recipients of each table's ops, as process numbers.
     pub fan_out: BTreeSet<(TableId, usize)>,
     /// The simulator's own record of each table.

@@ -84,9 +84,11 @@ impl World {
 
     /// Starts a node. It creates some of the tables, and learns of the others from its peers.
     pub fn bring_up(&mut self, slot: usize) {
+        // The first step of the new process overwrites the drops on its disk.
+        let dropped = self.disks.dropped.get(&slot).cloned().unwrap_or_default();
         let process = self.start(slot);
         if self.config.snapshots {
-            self.start_from_disk(process);
+            self.start_from_disk(process, dropped);
         }
         for number in 0..self.config.tables.len() {
             if self.rng.chance(60) || slot == 0 {

@@ -6,7 +6,9 @@ use crate::tables::SimTable;
 use crate::violation::Violation;
 use crate::world::World;
 use std::collections::BTreeSet;
-use tombolo_core::{ChunkKey, DeclareError, Incarnation, Message, Replayed, SyncBody, TableId};
+use tombolo_core::{
+    ChunkKey, DeclareError, Dropped, Incarnation, Message, Replayed, SyncBody, TableId,
+};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// Number of snapshots that are kept for each table of a node. The older ones stand for a disk that
@@ -83,13 +85,11 @@ impl World {
     /// Fills a new process from the disk of its node: usually with the last snapshot of each table,
     /// at times with an older one, with none (a damaged disk), or with the beginning of an
     /// incomplete one.
-    pub(crate) fn start_from_disk(&mut self, process: usize) {
+    pub(crate) fn start_from_disk(&mut self, process: usize, dropped: Vec<Dropped>) {
         let slot = self.procs[process].slot;
         // Restore the drops first, so that no dropped table is loaded.
-        if let Some(dropped) = self.disks.dropped.get(&slot).cloned() {
-            let effects = self.procs[process].node.restore_dropped(dropped);
-            self.carry_out(process, effects);
-        }
+        let effects = self.procs[process].node.restore_dropped(dropped);
+        self.carry_out(process, effects);
         let keys = self.disks.complete.keys().chain(self.disks.open.keys());
         let keys: BTreeSet<(usize, TableId)> = keys.filter(|key| key.0 == slot).copied().collect();
         for key in keys {

@@ -26,9 +26,34 @@ fn the_oracles_allow_what_the_rules_do() {
         (300_011_285, "a sibling expires just before the time of a renewal"),
         (300_023_676, "a delay alone makes a table catch up"),
         (57_368_874_185_756, "a key expires while a script runs, and makes room for its commit"),
+        (97_477_519_443_796, "a node that began alone frees an expiry, and then meets the others"),
+        (116_390_280_989_362, "a node that is catching up creates a group, and deletes its stream"),
+        (188_264_575_306_019, "a table begins to hide, and two values go with their owners"),
+        (155_349_627_487_071, "a drop that only its own disk knows of survives a crash"),
+        (155_349_627_484_989, "a peer opens a table after the link came up, answers, and drops it"),
+        (106_142_084_673_327, "an asker drops its table and crashes before its request arrives"),
+        (77_089_395_435_340, "a clear marker outlives members that were lost with their process"),
+        (77_089_395_444_336, "an element comes and goes in a list that has an equal one"),
+        (65_301_952_823_324, "a node leaves with increments that only its snapshot has"),
+        (65_301_952_804_016, "a list is shortened just before it expires, and then watched"),
+        (158_338_516_458_646, "a value goes with its owner before it meets an older one"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;
         assert!(failure.is_none(), "{case}: {failure:?}");
     }
+}
+
+/// A sync brings a renewed lifetime after the members that it hides, and nobody reads the key.
+#[test]
+fn the_upkeep_finds_the_members_of_an_earlier_collection() {
+    let failure = run_seed(102_744_985_883_048, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
+/// A proposal is computed while all members are linked, and committed in a split.
+#[test]
+fn a_proposal_folds_no_run() {
+    let failure = run_seed(158_338_516_450_338, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
 }

@@ -116,8 +116,8 @@ pub enum Verdict {
     /// copy. Either both islands wrote to it and its declaration requires a manual merge, or their
     /// declarations are incompatible.
     Apart,
-    /// A call hangs on this node. The node has given it up, and leads its table only while no other
-    /// node can.
+    /// A call hangs on this node. The node has given it up. Unless the table is strict, the node
+    /// leads it only while no other node can.
     Stuck,
     /// All running members are linked with each other, but some members ended without a goodbye.
     /// These remain members until they come back or are forgotten.

@@ -1,11 +1,11 @@
 //! Certificates in files, which are read again while a node runs.
 
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tokio::time::Instant;
 use tokio_rustls::rustls::client::verify_server_cert_signed_by_trust_anchor;
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
@@ -187,7 +187,7 @@ impl<C: Clone> Certificate<C> {
 
     /// Logs the certificates that end soon. Returns true if there are any.
     fn warn(&self) -> bool {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let mut has_warned = false;
         for end in self.ends() {
             let Some(ending) = ending(end.expires, now) else { continue };
@@ -248,7 +248,8 @@ impl<C> Current<C> {
 }
 
 pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    fs::read(file).map_err(|error| TlsError::Read { file: file.to_owned(), error })
+    tombolo_platform::disk::read(file)
+        .map_err(|error| TlsError::Read { file: file.to_owned(), error })
 }
 
 pub(crate) fn private_key(file: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {

@@ -8,6 +8,7 @@
 //! | [`Tls`] | a node, towards its clients |
 //! | [`MutualTls`] | a node, towards other nodes, in both directions |
 //! | [`Trust`] | a client, towards a node |
+#![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod error;
 mod files;

@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -19,6 +18,7 @@ use tokio_rustls::rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tombolo_platform::net::Stream;
 
 use crate::files::Content;
 use crate::{Certificate, TlsError, provider};
@@ -53,7 +53,7 @@ impl MutualTls {
     /// # Errors
     ///
     /// If the connection breaks, or a certificate is refused. [`describe`] says what to do.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn accept(&self, stream: Stream) -> io::Result<TlsStream<Stream>> {
         self.configuration().acceptor.accept(stream).await.map(TlsStream::from)
     }
 
@@ -63,7 +63,7 @@ impl MutualTls {
     /// # Errors
     ///
     /// As [`MutualTls::accept`].
-    pub async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn connect(&self, stream: Stream) -> io::Result<TlsStream<Stream>> {
         // The name is neither sent nor checked.
         let name = ServerName::try_from("node").expect("it is a valid name");
         self.configuration().connector.connect(name, stream).await.map(TlsStream::from)

@@ -4,9 +4,9 @@
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::{self, Connection};
+use tombolo_platform::net::Stream;
 
 /// Room for the content of one record.
 const RECORD: usize = 16 * 1024;
@@ -24,7 +24,7 @@ pub struct Sealer(Shared);
 pub struct Opener(Shared);
 
 /// Splits a connection after its handshake.
-pub fn split(stream: TlsStream<TcpStream>) -> (TcpStream, Sealer, Opener) {
+pub fn split(stream: TlsStream<Stream>) -> (Stream, Sealer, Opener) {
     let (socket, connection) = match stream {
         TlsStream::Client(stream) => {
             let (socket, connection) = stream.into_inner();

@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::server::TlsStream;
+use tombolo_platform::net::Stream;
 
 use crate::files::Content;
 use crate::{Certificate, TlsError, provider};
@@ -30,7 +30,7 @@ impl Tls {
     /// # Errors
     ///
     /// If the connection breaks, or the client does not trust the certificate.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    pub async fn accept(&self, stream: Stream) -> io::Result<TlsStream<Stream>> {
         self.configuration().accept(stream).await
     }
 }

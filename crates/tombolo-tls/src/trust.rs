@@ -1,4 +1,5 @@
 //! TLS of a client that waits for a node's answers: the command line.
+#![allow(clippy::disallowed_types, reason = "the command line uses this, and no node")]
 
 use std::net::TcpStream;
 use std::path::Path;

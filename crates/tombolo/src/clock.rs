@@ -1,15 +1,11 @@
-//! The clocks of the library. Production code reads the time only through this module.
+//! Cluster time, and the clocks of the platform in the units of the core.
 
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
+use tombolo_platform::current;
 
 pub(crate) use tombolo_data::time::{after_epoch, millis_at, moment};
-
-/// Offset of cluster time from the monotonic clock, in milliseconds. All nodes of a process share
-/// it, because they share the machine's clock.
-static AHEAD: AtomicI64 = AtomicI64::new(0);
 
 /// Returns the cluster time, in whole milliseconds. A record's expiry is compared with it. The
 /// cluster time does not follow a jump of this machine's clock, as long as a node of this process
@@ -26,8 +22,10 @@ pub(crate) fn now() -> Millis {
 /// Returns the cluster time, and the monotonic time in nanoseconds.
 #[inline]
 pub(crate) fn now_and_nanos() -> (Millis, u64) {
-    let steady = since_start();
-    let now = (steady.as_millis() as u64).saturating_add_signed(AHEAD.load(Ordering::Relaxed));
+    let platform = current();
+    let steady = platform.steady();
+    let now =
+        (steady.as_millis() as u64).saturating_add_signed(platform.correction().load(Relaxed));
     (Millis(now), steady.as_nanos() as u64)
 }
 
@@ -36,9 +34,10 @@ pub(crate) fn wall() -> Millis {
     Millis(since_epoch().as_millis() as u64)
 }
 
-/// Adopts the cluster time that a node has agreed on with its peers.
+/// Adopts the cluster time that a node has agreed on with its peers. All nodes of a process share
+/// it, because they share the machine's clock.
 pub(crate) fn follow(clock: &ClusterClock) {
-    AHEAD.store(clock.ahead(), Ordering::Relaxed);
+    current().correction().store(clock.ahead(), Relaxed);
 }
 
 /// Converts a `SystemTime` to the format of a process's start time. Times before 1970 become 0.
@@ -65,20 +64,12 @@ pub(crate) fn later(at: SystemTime, span: Duration) -> SystemTime {
 /// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
 /// and timeouts use it.
 pub(crate) fn steady() -> Millis {
-    Millis(since_start().as_millis() as u64)
+    Millis(current().steady().as_millis() as u64)
 }
 
 /// Returns the time of [`steady`] in microseconds.
 pub(crate) fn steady_micros() -> u64 {
-    since_start().as_micros() as u64
-}
-
-fn since_start() -> Duration {
-    static START: OnceLock<(Duration, Instant)> = OnceLock::new();
-    // An `Instant` has no date. Adding the wall clock at the start lets the status show these
-    // times.
-    let (wall, instant) = START.get_or_init(|| (since_epoch(), Instant::now()));
-    *wall + instant.elapsed()
+    current().steady().as_micros() as u64
 }
 
 /// Returns the time of this machine's clock in microseconds.
@@ -88,5 +79,5 @@ pub(crate) fn unix_micros() -> u64 {
 
 fn since_epoch() -> Duration {
     // A clock that shows a time before 1970 is wrong, but must not stop the node.
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -69,7 +69,7 @@ impl Insider {
         for lane in Lane::ALL {
             let stream = TcpStream::connect(node.status().address).await.unwrap();
             let confirm = || Ok(members.to_vec());
-            lanes.push(security::dial(stream, &local(&id), lane, 7, confirm).await?);
+            lanes.push(security::dial(stream.into(), &local(&id), lane, 7, confirm).await?);
         }
         until("it is linked", || node.status().links.iter().any(|link| link.peer == id.name)).await;
         Ok(Insider { id, lanes })
@@ -152,7 +152,7 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     // The lower incarnation decides between two links, so the peer is the higher one.
     let now = crate::clock::unix_micros();
     let ids = (0..).map(|number| NodeId { name: "peer".to_owned(), started: now - number });
-    let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me.incarnation()).unwrap();
+    let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me().incarnation()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let peer = Member { address, ..member(id.clone()) };
@@ -164,11 +164,11 @@ async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let mut lanes = Vec::new();
     for _ in 1..Lane::ALL.len() {
         let (stream, _) = listener.accept().await.unwrap();
-        lanes.push(security::accept(stream, &local(&id), admit).await.unwrap());
+        lanes.push(security::accept(stream.into(), &local(&id), admit).await.unwrap());
     }
     let (last, _) = listener.accept().await.unwrap();
     let _linked = Insider::link_as(&a, id.clone(), &[]).await.unwrap();
-    let refused = security::accept(last, &local(&id), admit).await.err();
+    let refused = security::accept(last.into(), &local(&id), admit).await.err();
     let refusal = refused.as_ref().and_then(HandshakeError::refusal);
     assert_eq!(refusal, Some(&Refusal::AlreadyLinked));
 }
@@ -180,7 +180,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
     let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
     // It speaks for itself, and for b.
-    let peers = [insider.id.clone(), a.engine().mesh.named("b").unwrap().peer.clone()];
+    let peers = [insider.id.clone(), a.engine().mesh().named("b").unwrap().peer.clone()];
     let mut told: Vec<Member> = rivals.iter().cloned().map(member).collect();
     told.extend(peers.map(|id| Member {
         linked_to: rivals.iter().map(NodeId::incarnation).collect(),

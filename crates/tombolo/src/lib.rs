@@ -1,5 +1,6 @@
 #![doc = include_str!("front.md")]
 #![deny(missing_docs, missing_debug_implementations)]
+#![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod backup;
 mod builder;
@@ -21,6 +22,7 @@ mod model;
 mod node;
 mod patience;
 mod report;
+mod sequencer;
 mod shared;
 mod snapshot;
 mod strays;
@@ -28,9 +30,9 @@ mod strays;
 mod strict;
 mod swim;
 mod table;
-mod timer;
 mod topics;
 mod typed;
+mod upkeep;
 mod watch;
 
 pub use builder::NodeBuilder;

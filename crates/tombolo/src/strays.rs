@@ -2,6 +2,7 @@
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::sync::{Mutex as FairMutex, OwnedMutexGuard};
@@ -40,7 +41,7 @@ pub(crate) trait Taker: Send + Sync {
 
 #[derive(Default)]
 struct Takers {
-    by_number: HashMap<u64, Arc<dyn Taker>>,
+    by_number: BTreeMap<u64, Arc<dyn Taker>>,
     latest: u64,
     is_closed: bool,
 }

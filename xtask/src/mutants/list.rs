@@ -3,9 +3,23 @@
 mod captures;
 mod catching_up;
 mod data;
+mod nodes;
 mod records;
 mod streams;
 mod tables;
+
+pub(super) use nodes::PLANTED;
+
+/// A fault outside of the core, which the simulator of whole nodes must catch.
+pub(super) struct Planted {
+    pub(super) name: &'static str,
+    /// File to change, below `crates`.
+    pub(super) file: &'static str,
+    /// An expression that occurs exactly once in the file.
+    pub(super) right: &'static str,
+    /// The wrong expression, of the same type.
+    pub(super) wrong: &'static str,
+}
 
 /// A change of the core or of the data types that breaks one rule.
 pub(super) struct Mutant {

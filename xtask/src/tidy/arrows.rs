@@ -8,17 +8,17 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 18] = [
+const ARROWS: [(&str, &[&str]); 20] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
     ("tombolo-store", &["tombolo-core", "tombolo-data"]),
     ("tombolo-redis", &["tombolo-core", "tombolo-data"]),
     ("tombolo-discovery", &[]),
-    ("tombolo-disk", &[]),
+    ("tombolo-platform", &[]),
     ("tombolo-status", &["tombolo-core", "tombolo-data"]),
-    ("tombolo-raft", &["tombolo-disk", "tombolo-status"]),
-    ("tombolo-tls", &["tombolo-status"]),
+    ("tombolo-raft", &["tombolo-platform", "tombolo-status"]),
+    ("tombolo-tls", &["tombolo-platform", "tombolo-status"]),
     (
         "tombolo",
         &[
@@ -28,20 +28,25 @@ const ARROWS: [(&str, &[&str]); 18] = [
             "tombolo-store",
             "tombolo-status",
             "tombolo-discovery",
-            "tombolo-disk",
+            "tombolo-platform",
             "tombolo-raft",
             "tombolo-tls",
         ],
     ),
     (
         "tombolo-server",
-        &["tombolo", "tombolo-data", "tombolo-disk", "tombolo-redis", "tombolo-tls"],
+        &["tombolo", "tombolo-data", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
     ),
-    ("tombolo-cli", &["tombolo-server", "tombolo", "tombolo-disk", "tombolo-redis", "tombolo-tls"]),
+    (
+        "tombolo-cli",
+        &["tombolo-server", "tombolo", "tombolo-platform", "tombolo-redis", "tombolo-tls"],
+    ),
     (
         "tombolo-sim",
         &["tombolo-core", "tombolo-wire", "tombolo-data", "tombolo-store", "tombolo-redis"],
     ),
+    ("tombolo-nodesim", &["tombolo-cli", "tombolo-platform", "tombolo-world"]),
+    ("tombolo-world", &["tombolo-platform", "tombolo-store"]),
     ("tombolo-model", &[]),
     ("xtask", &[]),
     (
@@ -59,7 +64,7 @@ const ARROWS: [(&str, &[&str]); 18] = [
 ];
 
 /// The packages that the tests of every other one may use in addition.
-const FOR_TESTS: [&str; 2] = ["tombolo-sim", "tombolo-store"];
+const FOR_TESTS: [&str; 3] = ["tombolo-sim", "tombolo-store", "tombolo-world"];
 
 /// Checks the manifests among `files`.
 pub fn check(files: &[File]) -> Result<Vec<Violation>> {
@@ -185,7 +190,7 @@ mod tests {
         assert_eq!(
             check_with("tombolo-server", "[dependencies]\ntombolo-core.workspace = true\n"),
             ["crates/tombolo-server/Cargo.toml:4: `tombolo-server` depends on `tombolo-core` \
-              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-disk, \
+              in [dependencies]. It may depend on tombolo, tombolo-data, tombolo-platform, \
               tombolo-redis, tombolo-tls."]
         );
         assert_eq!(

@@ -9,7 +9,7 @@ const FOLDER: &str = "crates/tombolo/src/";
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 11] = [
+const OF_THE_NODE: [&str; 12] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -17,10 +17,11 @@ const OF_THE_NODE: [&str; 11] = [
     "mesh/handshake",
     "mesh/security.rs",
     "node/tests.rs",
+    "sequencer/rounds.rs",
     "snapshot/mod.rs",
     "strict/rounds.rs",
     "swim/",
-    "timer.rs",
+    "upkeep.rs",
 ];
 
 /// Functions of Tokio that panic on a thread without a runtime.

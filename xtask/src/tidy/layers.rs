@@ -3,6 +3,8 @@
 //! There is no list of the layers: the modules are in order if their imports form no circle. Up to
 //! three files may use each other. A circle between the modules of one folder counts all files of
 //! these modules, so that a folder lies wholly above or below each of its neighbours.
+//!
+//! Only the parts of the engine have a list. A part in one file could otherwise use the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +15,24 @@ use crate::tidy::{File, Violation};
 const CIRCLE: usize = 3;
 
 /// Crates that only check the others.
-const NOT_SHIPPED: [&str; 2] = ["crates/tombolo-sim/src/", "crates/tombolo-model/src/"];
+const NOT_SHIPPED: [&str; 3] =
+    ["crates/tombolo-sim/src/", "crates/tombolo-world/src/", "crates/tombolo-model/src/"];
+
+/// The crate of the engine.
+const LIBRARY: &str = "crates/tombolo/src/";
+
+/// The modules in `engine/parts/`. Each may only use those before it.
+const PARTS: [&str; 9] = [
+    "life",
+    "callbacks",
+    "tables",
+    "driver",
+    "links",
+    "admission",
+    "upgrade",
+    "discovery",
+    "membership",
+];
 
 /// The imports from one module to another.
 type Edges<'i, 'a> = BTreeMap<(&'i [String], &'i [String]), Vec<&'i Import<'a>>>;
@@ -26,6 +45,9 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     for folder in folders.filter(is_shipped) {
         let modules = Modules::read(folder, files);
         let imports = modules.imports();
+        if folder == LIBRARY {
+            violations.extend(imports.iter().filter_map(check_part));
+        }
         let mut of_files = Edges::new();
         let mut of_neighbours = Edges::new();
         for import in &imports {
@@ -46,6 +68,27 @@ pub fn check(files: &[File]) -> Vec<Violation> {
         }
     }
     violations
+}
+
+/// Refuses an import by which a part uses the engine, or a part that is not before it.
+fn check_part(import: &Import<'_>) -> Option<Violation> {
+    let Import { from, to, file, line, name } = import;
+    let part = part_of(from)?;
+    let place = |part| PARTS.iter().position(|known| *known == part);
+    let (message, remedy) = if place(part).is_none() {
+        (format!("the part `{part}` has no place"), "List it in xtask/src/tidy/layers.rs")
+    } else if *to == ["engine"] || part_of(to).is_some_and(|used| place(used) > place(part)) {
+        (format!("the part `{part}` must not use `{name}`"), "Let the engine coordinate the two")
+    } else {
+        return None;
+    };
+    Some(Violation::new(&file.path, *line, message, remedy))
+}
+
+/// The part of the engine that contains a module.
+fn part_of(module: &[String]) -> Option<&str> {
+    let (folder, within) = module.split_at_checked(2)?;
+    within.first().filter(|_| folder == ["engine", "parts"]).map(String::as_str)
 }
 
 /// The two modules of one folder that contain `from` and `to`. `None` if one contains the other.
@@ -138,6 +181,29 @@ mod tests {
             with_lowest("use crate::d::D;"),
             ["`crate::d::D` from `d` closes a circle of 4 files"]
         );
+    }
+
+    #[test]
+    fn a_part_of_the_engine_uses_only_the_parts_before_it() {
+        let with = |part: &str, text: &str| {
+            let sources = [
+                (format!("engine/parts/{part}.rs"), text),
+                ("lib.rs".to_owned(), "mod engine;"),
+                ("engine/mod.rs".to_owned(), "mod parts; pub struct Engine;"),
+                ("engine/parts/mod.rs".to_owned(), "mod life; mod tables; mod links; mod new;"),
+                ("engine/parts/life.rs".to_owned(), "pub struct Life;"),
+                ("engine/parts/links.rs".to_owned(), "pub struct Links;"),
+            ];
+            let file = |(path, text): (String, &str)| File {
+                path: format!("{LIBRARY}{path}"),
+                text: text.to_owned(),
+            };
+            check(&sources.map(file)).len()
+        };
+        assert_eq!(with("tables", "use super::life::Life;"), 0);
+        assert_eq!(with("tables", "use super::links::Links;"), 1);
+        assert_eq!(with("tables", "use crate::engine::Engine;"), 1);
+        assert_eq!(with("new", "use super::life::Life;"), 1);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Files are written through `tombolo-disk`, so that no flush can be forgotten.
+//! Files are written through `tombolo-platform`, so that no flush can be forgotten.
 
 use crate::tidy::{File, Violation};
 
@@ -15,10 +15,8 @@ const CALLS: [&str; 8] = [
 ];
 
 /// Beginnings of the paths that may use them.
-const EXEMPT: [&str; 4] = [
-    "crates/tombolo-disk/",
-    // The log appends to its files. Its tests cut the power at every step.
-    "crates/tombolo-raft/src/log/",
+const EXEMPT: [&str; 3] = [
+    "crates/tombolo-platform/",
     // These files are thrown away, or are part of a build.
     "crates/tombolo-cli/src/demo/",
     "crates/tombolo-cli/src/manual.rs",
@@ -34,7 +32,12 @@ pub fn check(file: &File, code: &str) -> Vec<Violation> {
     let writes = |line: &str| CALLS.iter().any(|call| line.replace("NewFile", "").contains(call));
     let lines = (1..).zip(code.lines().take_while(|line| *line != "mod tests {"));
     let violation = |(number, _)| {
-        Violation::new(path, number, "a power cut may undo this", "Use the crate `tombolo-disk`")
+        Violation::new(
+            path,
+            number,
+            "a power cut may undo this",
+            "Use the crate `tombolo-platform`",
+        )
     };
     lines.filter(|(_, line)| writes(line)).map(violation).collect()
 }

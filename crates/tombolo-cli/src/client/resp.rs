@@ -43,7 +43,11 @@ pub enum Reply {
 
 impl Reply {
     /// Reads the next reply, or the next command that a primary sends to its replica.
-    pub(crate) fn read(input: &mut impl BufRead) -> io::Result<Reply> {
+    ///
+    /// # Errors
+    ///
+    /// `UnexpectedEof` if the input ends before the reply does, and `InvalidData` if it is none.
+    pub fn read(input: &mut impl BufRead) -> io::Result<Reply> {
         Reply::read_within(input, DEEPEST)
     }
 
@@ -162,6 +166,11 @@ impl Batch {
     /// Number of commands.
     pub fn count(&self) -> usize {
         self.count
+    }
+
+    /// The commands as they are sent.
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// Number of bytes.

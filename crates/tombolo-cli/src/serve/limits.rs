@@ -9,9 +9,11 @@ const KEPT_BACK: usize = 512;
 /// Connection limits, so that clients cannot use up the file descriptors that links and health
 /// checks need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Connections {
-    pub(super) redis: usize,
-    pub(super) http: usize,
+pub struct Connections {
+    /// Clients of the Redis port and the Sentinel.
+    pub redis: usize,
+    /// Clients of the HTTP port.
+    pub http: usize,
 }
 
 impl Connections {

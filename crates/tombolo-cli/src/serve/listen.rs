@@ -1,40 +1,30 @@
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::net::{TcpListener, TcpSocket};
+use tombolo_platform::net::Listener;
 
 use crate::config::Config;
 
-/// Length of the kernel's queue of new connections; the system may set a lower limit. Thousands of
-/// clients often reconnect at once after a restart.
-const BACKLOG: u32 = 4096;
-
 /// The sockets for clients.
 pub(super) struct Listeners {
-    pub(super) resp: TcpListener,
-    pub(super) sentinel: Option<TcpListener>,
-    pub(super) http: TcpListener,
+    pub(super) resp: Listener,
+    pub(super) sentinel: Option<Listener>,
+    pub(super) http: Listener,
 }
 
 /// Opens the sockets for clients. Called before the node starts, because a node that clients cannot
 /// reach should not join a cluster.
 pub(super) fn open(config: &Config) -> anyhow::Result<Listeners> {
-    let open =
-        |flag, address| listen(address).map_err(|error| cannot_listen(flag, address, &error));
+    let open = |flag, address| {
+        tombolo_platform::current()
+            .listen(address)
+            .map_err(|error| cannot_listen(flag, address, &error))
+    };
     Ok(Listeners {
         resp: open("resp", config.resp)?,
         sentinel: config.sentinel.map(|address| open("sentinel", address)).transpose()?,
         http: open("http", config.http)?,
     })
-}
-
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // Otherwise the port would be blocked for a while after a restart, by old connections in
-    // TIME_WAIT.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
 }
 
 /// Explains why the address given with `--flag` cannot be used, and what to do.

@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
 use tombolo::Node;
+use tombolo_platform::net::Listener;
 use tombolo_server::resp::{Address, SentinelPort};
 
 use crate::config::Config;
@@ -15,7 +15,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 /// Describes the Sentinel on `listener`. `resp` is the address of the socket for data.
 pub(super) fn port(
-    listener: TcpListener,
+    listener: Listener,
     resp: SocketAddr,
     node: &Node,
     config: &Config,

@@ -22,7 +22,7 @@ pub(super) fn report_start(node: Node) {
         }
     };
     report("READY=1\nSTATUS=Waiting for other nodes or their data: see `tombolo status`");
-    tokio::spawn(async move {
+    tombolo_platform::task::spawn(async move {
         if node.wait_for_ready(Duration::MAX).await.is_ok() {
             report("STATUS=Serving");
         }

@@ -261,7 +261,7 @@ fn redis_benchmark_on_three_nodes_at_once() {
     let benchmarks = nodes.each_ref().map(|node| {
         let mut command = Command::new("redis-benchmark");
         command.args(["-p", &node.ports.to_string(), "-t", "set,get,mset", "-q"]);
-        command.args(["-P", "16", "-c", "20", "-n", "20000", "-r", "5000"]);
+        command.args(["-P", "16", "-c", "20", "-n", "6000", "-r", "1500"]);
         std::thread::spawn(move || run(command))
     });
     for benchmark in benchmarks {

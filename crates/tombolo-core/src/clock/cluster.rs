@@ -120,14 +120,17 @@ impl ClusterClock {
     ///
     /// If this node has no link, and its wall clock agrees with the other node, the cluster time
     /// here is wrong. That happens after a machine was suspended: its steady clock stood still, so
-    /// all earlier measurements are off by that span.
-    pub fn refused(&mut self, ahead: i64) {
-        if !self.is_linked() && self.own_error().abs_diff(ahead) <= self.max_drift {
+    /// all earlier measurements are off by that span. Returns true if the time was corrected.
+    pub fn refused(&mut self, ahead: i64) -> bool {
+        let is_wrong = !self.is_linked() && self.own_error().abs_diff(ahead) <= self.max_drift;
+        if is_wrong {
             // The readings are relative to a steady clock that stood still, and would outvote this
             // node's wall clock.
             self.peers.clear();
+            self.refusals.clear();
             self.ahead = self.own;
         }
+        is_wrong
     }
 
     /// Counts the time of the process at the address `by`, which refused to link because it is

@@ -91,7 +91,10 @@ impl Clocks {
 
     /// Notes that the process at `address` refused to link, because its time is `ahead`.
     pub(super) fn on_refused(&mut self, now: Millis, address: &str, ahead: i64, has_joined: bool) {
-        self.time.refused(ahead);
+        // After a correction, `ahead` refers to a time that is no longer in use.
+        if self.time.refused(ahead) {
+            return;
+        }
         // A process that has joined takes the other's time into account. Otherwise a process that
         // began a cluster alone, with a wrong clock, would keep the others from joining.
         if has_joined {
@@ -199,5 +202,28 @@ impl Clocks {
             }
         }
         self.wrong.retain(|node| errors.iter().any(|(known, _)| known == node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_was_cut_off_while_all_clocks_were_set_keeps_the_time_of_those_who_refuse_it() {
+        let now = Millis(1_000_000);
+        let id = NodeId { name: "a".into(), started: 1 };
+        let mut clocks = Clocks::new(&Settings::new(id, "a:1".into()), now);
+        for peer in [Incarnation(2), Incarnation(3)] {
+            clocks.time.linked(peer);
+            clocks.time.unlinked(peer);
+        }
+        let right = now.plus(3_000);
+        clocks.time.tick(now, right);
+        assert_eq!(clocks.time.time(now), now, "the last readings outvote its own clock");
+        // Both refusals were on their way before the first arrived.
+        clocks.on_refused(now, "b:1", 3_000, true);
+        clocks.on_refused(now, "c:1", 3_000, true);
+        assert_eq!(clocks.time.time(now), right);
     }
 }

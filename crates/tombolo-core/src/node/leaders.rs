@@ -20,9 +20,6 @@ use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 
-/// Milliseconds for which a leader waits for a silent sync with a peer whose links keep breaking.
-const STUCK: u64 = 1_000;
-
 /// The leaders of all tables, and this node's requests to them.
 #[derive(Default, Debug)]
 pub(super) struct Leaders {
@@ -361,7 +358,7 @@ impl Led {
         if self.leadership.choose(&Surroundings { me: &cx.settings.id, standing, peers, doubted }) {
             self.requests.reroute(now, self.leadership.following());
         }
-        self.sync_children(cx, now, peers);
+        self.sync_after_leases(cx, now, peers);
         self.settle_lease(cx, now, peers, doubted);
         let following = self.leadership.following();
         if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
@@ -371,8 +368,8 @@ impl Led {
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 
-    /// Begins a sync with each child whose lease has arrived.
-    fn sync_children(
+    /// Begins the syncs that must follow the leases which have arrived.
+    fn sync_after_leases(
         &mut self,
         cx: &mut Context<impl Tables>,
         now: Millis,
@@ -399,10 +396,8 @@ impl Led {
     ) {
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
-        leadership.settle(peers, |peer| {
-            let heard = || cx.catalog.with(self.table, |table| table.asking(peer));
-            doubted.contains(&peer) && heard().is_some_and(|heard| now.since(heard) >= STUCK)
-        });
+        let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
+        leadership.settle(now, peers, doubted, asking);
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|route| {
             let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));

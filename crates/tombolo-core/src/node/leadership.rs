@@ -4,10 +4,12 @@
 //! its peers. So nodes that are connected at all form one tree, whose root is the leader. Leases
 //! climb that tree. A node grants its lease to its parent when all its peers follow the same
 //! leader, and it has synced with each child since the child's lease arrived. The leader executes
-//! on the same condition. So an earlier leader has stopped by then, and its writes have arrived.
+//! on the same condition, and syncs in the same way with its other peers, once for each of their
+//! routes. So an earlier leader has stopped by then, and its writes have arrived.
 
 use crate::id::{Incarnation, NodeId};
 use crate::route::{Following, Route, Standing};
+use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -15,6 +17,9 @@ use core::cmp::Ordering;
 
 /// Cost of a link that keeps breaking: more than that of any detour over steady links.
 const DOUBTED_COST: u32 = 1 << 16;
+
+/// Milliseconds for which a leader waits in vain for a peer whose links keep breaking.
+const STUCK: u64 = 1_000;
 
 /// The facts about a node that its choice of a leader depends on.
 pub(super) struct Surroundings<'a> {
@@ -53,7 +58,7 @@ struct Heard {
     sync: LeaseSync,
 }
 
-/// The sync that must follow the lease of a child.
+/// The sync that must follow the lease of a child, or of a newcomer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LeaseSync {
     Due,
@@ -67,6 +72,10 @@ struct Asker {
     serial: u64,
     /// The path from this node back to the asker of the last relayed request.
     way_back: Vec<Incarnation>,
+    /// The serial with which the node has stopped being a newcomer, in the present term.
+    welcomed: Option<u64>,
+    /// The serial with which the node is a newcomer, and since when, also across broken links.
+    awaited: Option<(u64, Millis)>,
 }
 
 impl Leadership {
@@ -142,6 +151,10 @@ impl Leadership {
         if !is_same_term {
             self.had_granted = false;
             self.heard.values_mut().for_each(|heard| heard.sync = LeaseSync::Due);
+            for asker in self.askers.values_mut() {
+                asker.welcomed = None;
+                asker.awaited = None;
+            }
         }
         self.mine = Following { route: best, serial: self.mine.serial + 1, lease: false };
         self.told.clear();
@@ -193,6 +206,16 @@ impl Leadership {
         self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
     }
 
+    /// Returns true if this node leads, and `peer` has begun to follow it through another node. The
+    /// lease of the child on that route may be older, and then does not cover the peer's writes.
+    fn is_newcomer(&self, peer: Incarnation) -> bool {
+        let Some(Heard { following, .. }) = self.heard.get(&peer) else { return false };
+        self.leads()
+            && following.route.as_ref().is_some_and(|route| self.follows_as(route))
+            && !self.is_child(peer)
+            && self.askers.get(&peer).is_none_or(|asker| asker.welcomed != Some(following.serial))
+    }
+
     /// Returns true if this node holds the lease of `peer`, and has synced with the peer since.
     fn holds_lease(&self, peer: Incarnation) -> bool {
         self.lease_sync(peer) == Some(LeaseSync::Done)
@@ -205,7 +228,8 @@ impl Leadership {
 
     fn lease_sync(&self, peer: Incarnation) -> Option<LeaseSync> {
         let heard = self.heard.get(&peer)?;
-        (heard.following.lease && self.is_child(peer)).then_some(heard.sync)
+        let counts = self.is_child(peer) || self.is_newcomer(peer);
+        (heard.following.lease && counts).then_some(heard.sync)
     }
 
     /// Notes that the sync which [`Leadership::needs_sync`] called for begins.
@@ -221,13 +245,20 @@ impl Leadership {
         }
     }
 
-    /// Grants or withdraws this node's lease. `is_stuck` is true for a peer whose link keeps
-    /// breaking and brings no sync.
+    /// Grants or withdraws this node's lease. `doubted` has the peers whose links keep breaking.
+    /// `asking` returns when a peer last sent a piece of a sync that is under way.
     pub(super) fn settle(
         &mut self,
+        now: Millis,
         peers: &BTreeSet<Incarnation>,
-        is_stuck: impl Fn(Incarnation) -> bool,
+        doubted: &BTreeSet<Incarnation>,
+        asking: impl Fn(Incarnation) -> Option<Millis>,
     ) {
+        let is_over = |since: Millis| now.since(since) >= STUCK;
+        for &peer in peers {
+            self.welcome(peer, now, |since| doubted.contains(&peer) && is_over(since));
+        }
+        let is_stuck = |peer| doubted.contains(&peer) && asking(peer).is_some_and(is_over);
         let consents = |peer: Incarnation| {
             if self.is_child(peer) {
                 return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
@@ -235,7 +266,7 @@ impl Leadership {
             // The leader waits for every peer. Others do not hold it up for a peer that is being
             // filled, nor for a new link.
             match self.route_of(peer) {
-                Some(route) if self.follows_as(route) => true,
+                Some(route) if self.follows_as(route) => !self.is_newcomer(peer),
                 _ if self.leads() => false,
                 Some(_) => !self.is_ready(peer),
                 None => self.had_granted || !self.is_ready(peer),
@@ -246,6 +277,22 @@ impl Leadership {
         if lease != self.mine.lease {
             self.mine.lease = lease;
             self.told.clear();
+        }
+    }
+
+    /// Ends the wait for a newcomer whose lease this node holds, or that `is_stuck` since the wait
+    /// began.
+    fn welcome(&mut self, peer: Incarnation, now: Millis, is_stuck: impl Fn(Millis) -> bool) {
+        if !self.is_newcomer(peer) {
+            return;
+        }
+        let serial = self.heard[&peer].following.serial;
+        let holds_lease = self.holds_lease(peer);
+        let asker = self.askers.entry(peer).or_default();
+        asker.awaited.take_if(|(awaited, _)| *awaited != serial);
+        let (_, since) = *asker.awaited.get_or_insert((serial, now));
+        if holds_lease || is_stuck(since) {
+            asker.welcomed = Some(serial);
         }
     }
 

@@ -399,7 +399,8 @@ impl Replication {
                 let body = cx.catalog.with(table, |machine| machine.answer(from, session, ask));
                 if let SyncBody::Begin(begin) = &body {
                     self.answering.insert((from, table));
-                    self.of(table).reports.note_told(from, begin.fingerprint);
+                    let differing = begin.seen.iter().map(|(origin, seq)| (*origin, *seq));
+                    self.of(table).reports.note_told(from, begin.fingerprint, differing);
                 }
                 cx.effects.send(from, Message::Sync { table, session, body });
             }
@@ -501,7 +502,7 @@ impl Replication {
             return;
         }
         let (seen, fingerprint) = cx.catalog.with(table, |it| (it.seen(), it.fingerprint()));
-        self.of(table).reports.note_told(to, fingerprint);
+        self.of(table).reports.note_told(to, fingerprint, core::iter::empty());
         cx.effects.send(to, Message::Report { table, about: cx.me(), seen, fingerprint });
     }
 

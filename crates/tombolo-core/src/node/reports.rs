@@ -6,21 +6,39 @@ use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::message::Message;
 use alloc::collections::{BTreeMap, BTreeSet};
+use core::mem;
 
 /// The reports of one table that were sent.
 #[derive(Default, Debug)]
 pub(super) struct Reports {
     /// The peers that were sent our whole `seen`, at the start of a sync response or because they
-    /// are held, each with the last fingerprint sent. Changes of `seen` mean nothing to others.
-    told: BTreeMap<Incarnation, u64>,
+    /// are held. Changes of `seen` mean nothing to others.
+    told: BTreeMap<Incarnation, Told>,
     /// The `seen` and the fingerprint of other members, as last relayed to each peer.
     relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
 }
 
+/// The state of the reports to one peer.
+#[derive(Debug)]
+struct Told {
+    /// The last fingerprint sent.
+    fingerprint: u64,
+    /// The components that the next report repeats. It may overtake the sync response that has
+    /// them, and would count although the peer lacks these writes.
+    repeated: VersionVector,
+}
+
 impl Reports {
-    /// Notes that `peer` is sent our whole `seen`. Later reports only carry its changes.
-    pub(super) fn note_told(&mut self, peer: Incarnation, fingerprint: u64) {
-        self.told.insert(peer, fingerprint);
+    /// Notes that `peer` is sent our whole `seen`. Later reports only carry its changes. `in_sync`
+    /// has the components that travel in a sync response, and that the peer may lack.
+    pub(super) fn note_told(
+        &mut self,
+        peer: Incarnation,
+        fingerprint: u64,
+        in_sync: impl Iterator<Item = (Incarnation, u64)>,
+    ) {
+        let first = || Told { fingerprint, repeated: in_sync.collect() };
+        self.told.entry(peer).or_insert_with(first).fingerprint = fingerprint;
     }
 
     pub(super) fn has_told(&self, peer: Incarnation) -> bool {
@@ -39,9 +57,10 @@ impl Reports {
         let (news, fingerprint) = cx.catalog.with(table, |it| (it.take_news(), it.fingerprint()));
         for (to, told) in &mut self.told {
             // A table also changes when values expire, or come without all before them.
-            if !news.is_empty() || *told != fingerprint {
-                *told = fingerprint;
-                let seen = news.clone();
+            if !news.is_empty() || told.fingerprint != fingerprint {
+                told.fingerprint = fingerprint;
+                let mut seen = mem::take(&mut told.repeated);
+                seen.join(&news);
                 cx.effects.send(*to, Message::Report { table, about, seen, fingerprint });
             }
         }

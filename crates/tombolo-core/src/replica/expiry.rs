@@ -8,6 +8,17 @@ use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
+/// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Sweep {
+    /// No expired value may be removed.
+    Nothing,
+    /// Only expired values that this process wrote may be removed.
+    Own,
+    /// All expired values may be removed.
+    All,
+}
+
 /// The result of one step of a sweep.
 #[derive(Debug)]
 pub struct Swept {
@@ -53,15 +64,15 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns true if a sweep at `time` may find records to remove.
-    pub fn is_sweep_due(&self, time: Millis, max_drift: u64) -> bool {
-        self.expiring.earliest.is_some_and(|at| time >= at.plus(max_drift))
-            || self.owners.purges_any()
+    pub fn is_sweep_due(&self, time: Millis, max_drift: u64, which: Sweep) -> bool {
+        let has_expired = self.expiring.earliest.is_some_and(|at| time >= at.plus(max_drift));
+        has_expired && which != Sweep::Nothing || self.owners.purges_any()
     }
 
     /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
-    /// owners, in the step of a walk that begins at `from`. `only_own` leaves out the values that
-    /// other processes wrote.
-    pub fn sweep(&mut self, from: u64, time: Millis, max_drift: u64, only_own: bool) -> Swept {
+    /// owners, in the step of a walk that begins at `from`. `which` limits only the expired
+    /// values: no clock is needed to tell that an owner is superseded.
+    pub fn sweep(&mut self, from: u64, time: Millis, max_drift: u64, which: Sweep) -> Swept {
         let mut found = Vec::new();
         let mut looked_at = 0;
         let me = self.me();
@@ -73,8 +84,8 @@ impl<S: Store> Replica<S> {
             // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
             // value (rule 9).
             let is_over = entry.expires.is_some_and(|at| time >= at.plus(max_drift))
-                && (!only_own || entry.dot.origin == me);
-            if owners.purges(entry.owner()) {
+                && (which == Sweep::All || which == Sweep::Own && entry.dot.origin == me);
+            if entry.value.is_some() && owners.purges(entry.owner()) {
                 found.push((key.into(), entry.dot, End::Purged));
             } else if is_over && entry.value.is_some() {
                 found.push((key.into(), entry.dot, End::Expired));

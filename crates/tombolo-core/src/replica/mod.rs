@@ -16,8 +16,8 @@ mod write;
 
 use basis::Basis;
 pub use delta::{Delta, Discarded};
-pub use expiry::End;
 use expiry::Expiring;
+pub use expiry::{End, Sweep};
 use horizon::Horizon;
 pub use write::Written;
 
@@ -344,7 +344,9 @@ impl<S: Store> Replica<S> {
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
         let new = new.filter(|event| !self.origins.refuses(event.dot));
-        let banned = new.filter(|event| self.owners.refuses(event.owner()));
+        // A tombstone outlasts its owner, because older writes may still be on their way.
+        let value = new.filter(|event| event.value.is_some());
+        let banned = value.filter(|event| self.owners.refuses(event.owner()));
         if let Some(event) = banned {
             self.origins.remember_removed(event.dot);
         }

@@ -32,6 +32,8 @@ struct Response {
     next: Option<u64>,
     /// Position in the list of executed requests up to which the list was sent.
     requests: u64,
+    /// The clear markers of the capture that are still to be sent.
+    markers: Vec<ChunkKey>,
     /// Keys that the walk found to have entries that the asker lacks.
     todo: Vec<Box<[u8]>>,
     /// The writes beyond the capture that the last chunk must name (rule 16).
@@ -59,11 +61,6 @@ impl Responses {
     /// Returns true if a response to `peer` is under way.
     pub fn is_open(&self, peer: Incarnation) -> bool {
         self.0.contains_key(&peer)
-    }
-
-    /// Returns true if no response is under way.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 
     /// Abandons the response to `peer`.
@@ -108,11 +105,15 @@ impl Responses {
                 removed_ahead: replica.origins().removed_ahead(),
             },
         };
-        let asker = Context { seen, live_beyond };
+        let mut asker = Context { seen, live_beyond };
         let lacking = match purpose {
             // An estimate is enough: the parts are of nearly equal size.
             Purpose::Fill { of, .. } => lacking(replica, &asker).div_ceil(u64::from(of)),
             Purpose::Join | Purpose::Look => lacking(replica, &asker),
+        };
+        let markers = match purpose {
+            Purpose::Fill { .. } => Vec::new(),
+            Purpose::Join | Purpose::Look => markers_for(replica, &mut asker),
         };
         let changes = mine.changes_from(&asker.seen);
         let response = Response {
@@ -124,6 +125,7 @@ impl Responses {
             // Skip the walk if the asker lacks no entry.
             next: (lacking > 0).then_some(0),
             requests: 0,
+            markers,
             todo: Vec::new(),
             ahead: replica.ahead(),
         };
@@ -148,6 +150,8 @@ impl Responses {
         // has its write. Keys that the walk found are sent before the walk continues.
         let chunk = if response.requests < content.executed().learned() {
             response.requests_chunk(content, chunk_bytes)
+        } else if !response.markers.is_empty() {
+            Some(response.markers_chunk(chunk_bytes))
         } else if !response.todo.is_empty() {
             let chunk = response.keys_chunk(content, chunk_bytes);
             response.note_end_of_reads(content.replica());
@@ -175,6 +179,18 @@ impl Response {
         let (requests, next) = content.executed().after(self.requests, most);
         self.requests = next;
         (!requests.is_empty()).then(|| Chunk { requests, ..Chunk::default() })
+    }
+
+    /// A chunk with the next clear markers, as they were at the capture.
+    fn markers_chunk(&mut self, most: usize) -> Chunk {
+        let mut chunk = Chunk { ahead: self.ahead.clone(), ..Chunk::default() };
+        let mut bytes = 0;
+        while bytes < most {
+            let Some(marker) = self.markers.pop() else { break };
+            bytes += marker.size();
+            chunk.keys.push(marker);
+        }
+        chunk
     }
 
     /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
@@ -246,10 +262,7 @@ impl Response {
         // List the remaining siblings as live, so that the asker keeps any that arrive from another
         // node.
         found.others.extend(later.iter().map(|entry| entry.dot));
-        for Entry { dot, .. } in &found.entries {
-            // Count the entry as known to the asker, so that the next read skips it.
-            self.asker.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
-        }
+        self.asker.gets(&found);
         found
     }
 }
@@ -260,6 +273,22 @@ impl Context {
         !self.seen.covers(dot)
             && !self.live_beyond.get(&dot.origin).is_some_and(|live| live.contains(dot.seq))
     }
+
+    /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
+    fn gets(&mut self, sent: &ChunkKey) {
+        for Entry { dot, .. } in &sent.entries {
+            self.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
+        }
+    }
+}
+
+/// The clear markers that the asker lacks. The capture lists the members that they hide as live,
+/// and a marker may be gone before the walk reaches it, without a write that would tell the asker.
+fn markers_for<S: Store>(replica: &Replica<S>, asker: &mut Context) -> Vec<ChunkKey> {
+    let markers = replica.clear_markers().iter().map(|key| read(replica.store(), asker, key));
+    let lacking: Vec<ChunkKey> = markers.filter(|found| !found.entries.is_empty()).collect();
+    lacking.iter().for_each(|marker| asker.gets(marker));
+    lacking
 }
 
 /// The current content of `key`: the entries that the asker lacks, and the dots of the others.

@@ -33,9 +33,7 @@ impl<S: Store> Table<S> {
     /// that the fingerprints agree.
     pub(super) fn drop_clear_markers(&mut self) {
         let replica = self.content.replica();
-        // A response may have sent members before they were freed, and must bring their marker too.
-        let may_wait =
-            if self.responses.is_empty() { self.limits.waiting_bytes / MARKER } else { usize::MAX };
+        let may_wait = self.limits.waiting_bytes / MARKER;
         let mut done: Vec<(Box<[u8]>, Dot)> = Vec::new();
         for (number, key) in replica.clear_markers().iter().enumerate() {
             // A marker may arrive before its members. Until they have, only it keeps them away.

@@ -14,7 +14,6 @@ mod view;
 pub use arrivals::Arrival;
 pub use logged::Installed;
 pub use snapshot::Replayed;
-pub use upkeep::Sweep;
 
 use crate::conflict::Conflicts;
 use crate::content::Content;

@@ -2,6 +2,7 @@
 
 use super::Table;
 use crate::clock::Dot;
+use crate::replica::Sweep;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -16,17 +17,6 @@ const LOOKED_AT: usize = 100_000;
 
 /// Approximate memory of a tombstone, in bytes.
 const TOMBSTONE: usize = 128;
-
-/// The expired values that a node may remove. A removal spreads to the other nodes (rule 9).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sweep {
-    /// No expired value may be removed.
-    Nothing,
-    /// Only expired values that this process wrote may be removed.
-    Own,
-    /// All expired values may be removed.
-    All,
-}
 
 /// Progress of a table's upkeep.
 #[derive(Default, Debug)]
@@ -81,7 +71,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true if a value may have expired by `time`, and has not been removed.
     pub fn has_expired(&self, time: Millis) -> bool {
-        self.content.replica().is_sweep_due(time, 0)
+        self.content.replica().is_sweep_due(time, 0, Sweep::All)
     }
 
     /// Begins a round of upkeep, and does its cheap tasks.
@@ -167,16 +157,15 @@ impl<S: Store> Table<S> {
     pub fn sweep(&mut self, time: Millis, which: Sweep) -> bool {
         self.set_wall(time);
         let which = if self.is_strict { Sweep::All } else { which };
-        if self.paused || which == Sweep::Nothing {
+        if self.paused {
             return false;
         }
         let max_drift = self.limits.max_drift;
-        if !self.content.replica().is_sweep_due(time, max_drift) {
+        if !self.content.replica().is_sweep_due(time, max_drift, which) {
             self.upkeep.next = 0;
             return false;
         }
-        let only_own = which == Sweep::Own;
-        let (next, looked_at) = self.content.sweep(self.upkeep.next, time, max_drift, only_own);
+        let (next, looked_at) = self.content.sweep(self.upkeep.next, time, max_drift, which);
         self.upkeep.next = next.unwrap_or(0);
         self.upkeep.left = self.upkeep.left.saturating_sub(looked_at);
         next.is_some()

@@ -80,6 +80,8 @@ pub(super) struct Contents {
     cached_from: u64,
     /// The first index that was appended since the last batch.
     unwritten: Option<u64>,
+    /// True from taking a batch until it is written.
+    is_writing: bool,
 }
 
 impl Contents {
@@ -124,6 +126,8 @@ impl Contents {
         if slot.entry.is_some() {
             self.cached -= slot.weight;
         }
+        assert!(self.cached <= self.weight, "the entries in memory are entries of the log");
+        assert_eq!(self.weight == 0, self.slots.is_empty(), "every entry is counted once");
     }
 
     /// Finds the entries of `range` up to a weight of `limit`, and at least one.
@@ -145,17 +149,34 @@ impl Contents {
 
     /// Takes the next batch. The one before must have been reported as `written`.
     pub(super) fn batch(&mut self) -> Batch {
+        assert!(!self.is_writing, "one batch is written at a time");
+        self.is_writing = true;
         let unwritten = self.slots.range(self.unwritten.take().unwrap_or(u64::MAX)..);
+        let entry = |(_, slot): (_, &Slot)| {
+            assert!(slot.place.is_none(), "an entry is written once");
+            slot.entry.as_deref().expect("only written entries leave the cache").clone()
+        };
         Batch {
             marks: self.marks.clone(),
             end: self.last().map_or(0, |last| last.index + 1),
-            entries: unwritten.filter_map(|(_, slot)| slot.entry.as_deref().cloned()).collect(),
+            entries: unwritten.map(entry).collect(),
             oldest: self.slots.values().next().and_then(|slot| Some(slot.place?.segment)),
         }
     }
 
     /// Notes the places of a batch's entries, and drops old entries from memory.
     pub(super) fn written(&mut self, batch: &Batch, places: &[Place]) {
+        assert!(self.is_writing, "only a batch that was taken is written");
+        self.is_writing = false;
+        self.note_places(batch, places);
+        // The callbacks of the batch are about to report these entries as flushed.
+        let mut flushed = self.slots.range(..self.unwritten.unwrap_or(u64::MAX));
+        let is_on_disk = flushed.next_back().is_none_or(|(_, last)| last.place.is_some());
+        assert!(is_on_disk, "no entry counts as flushed before it is written");
+    }
+
+    fn note_places(&mut self, batch: &Batch, places: &[Place]) {
+        assert_eq!(batch.entries.len(), places.len(), "every entry of a batch has a place");
         for (entry, place) in batch.entries.iter().zip(places) {
             let index = entry.log_id.index;
             // Another entry may have taken the index while the batch was being written.
@@ -184,6 +205,6 @@ impl Contents {
         self.marks = batch.marks.clone();
         self.purge();
         self.unwritten = None;
-        self.written(batch, places);
+        self.note_places(batch, places);
     }
 }

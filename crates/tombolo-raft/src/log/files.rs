@@ -14,12 +14,14 @@
 //! nothing follows it, and damage if the head or a later frame says that it was complete.
 
 use super::contents::{Batch, Contents, Found, Place, SECTOR};
-use super::disk::{Disk, File, on};
+use super::disk::{Directory, read_at, write_at};
 use crate::types::Entry;
 use crate::versions::LOG;
 use serde::{Deserialize, Serialize};
 use std::io;
-use std::sync::Arc;
+use std::path::Path;
+use tombolo_platform::disk::File;
+use tombolo_platform::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const HEAD: &str = "log";
@@ -47,38 +49,37 @@ struct Segment {
 
 /// The writing side of the files. It must not be used after an error.
 pub(super) struct Files {
-    disk: Arc<dyn Disk>,
+    dir: Directory,
     head: Head,
     /// The last segment.
     file: Box<dyn File>,
 }
 
 impl Files {
-    pub(super) fn create(disk: Arc<dyn Disk>) -> io::Result<Files> {
+    pub(super) fn create(dir: Directory) -> io::Result<Files> {
         let first = Segment { number: 0, size: MIN_SEGMENT, used: 0 };
-        let file = create_segment(&*disk, first, &[])?;
-        let head = Head { salt: rand::random(), segments: vec![first] };
-        let files = Files { disk, head, file };
+        let file = create_segment(&dir, first, &[])?;
+        let head = Head { salt: random(), segments: vec![first] };
+        let files = Files { dir, head, file };
         files.write_head()?;
         Ok(files)
     }
 
     /// Reads and checks all files. Nothing is changed unless all are sound.
-    pub(super) fn open(disk: Arc<dyn Disk>) -> io::Result<(Files, Contents)> {
-        let mut head = on(&*disk, HEAD, || read_head(&disk.open(HEAD)?.read(0, u64::MAX)?))?;
+    pub(super) fn open(dir: Directory) -> io::Result<(Files, Contents)> {
+        let read = |path: &Path| read_at(&mut *dir.disk.open(path)?, 0, u64::MAX);
+        let mut head = dir.on(HEAD, |path| read_head(&read(path)?))?;
         let mut contents = Contents::default();
         for segment in &mut head.segments {
-            let name = name(segment.number);
-            segment.used = on(&*disk, &name, || {
-                let bytes = disk.open(&name)?.read(0, u64::MAX)?;
-                replay(head.salt, *segment, &bytes, &mut contents)
+            segment.used = dir.on(&name(segment.number), |path| {
+                replay(head.salt, *segment, &read(path)?, &mut contents)
             })?;
         }
         let last = name(head.last().number);
-        let mut file = on(&*disk, &last, || disk.open(&last))?;
+        let mut file = dir.on(&last, |path| dir.disk.open_to_write(path))?;
         // A process that was killed may have left its last writes in the page cache.
-        on(&*disk, &last, || file.sync().and_then(|()| disk.sync()))?;
-        let files = Files { disk, head, file };
+        dir.on(&last, |_| file.sync().and_then(|()| dir.sync()))?;
+        let files = Files { dir, head, file };
         files.remove_unlisted()?;
         Ok((files, contents))
     }
@@ -95,14 +96,17 @@ impl Files {
             let size = if len > MAX_SEGMENT / 2 { len } else { total.min(MAX_SEGMENT).max(len) };
             segment = Segment { number: segment.number + 1, size, used: 0 };
         }
+        assert!(len.is_multiple_of(SECTOR), "a frame fills its last sector");
+        assert!(segment.used + len <= segment.size, "a frame fits into its segment");
         let checksum = xxh3_64(&frame[HEADER..]);
         let header = header(self.head.salt, segment.number, segment.used, len, checksum);
         frame[..HEADER].copy_from_slice(&header);
         if is_new {
-            self.file = create_segment(&*self.disk, segment, &frame)?;
+            self.file = create_segment(&self.dir, segment, &frame)?;
         } else {
-            let flushed = self.file.write(segment.used, &frame).and_then(|()| self.file.sync());
-            flushed.or_else(|error| on(&*self.disk, &name(segment.number), || Err(error)))?;
+            let file = &mut *self.file;
+            let flushed = write_at(file, segment.used, &frame).and_then(|()| file.sync());
+            flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;
             self.head.segments.pop();
         }
         for place in &mut places {
@@ -120,6 +124,8 @@ impl Files {
     /// Deletes the segments before `oldest`, or all but the last.
     pub(super) fn release(&mut self, oldest: Option<u64>) -> io::Result<()> {
         let oldest = oldest.unwrap_or(self.head.last().number);
+        let is_listed = self.head.segments.iter().any(|segment| segment.number == oldest);
+        assert!(is_listed, "no segment is deleted while an entry needs it");
         if self.head.segments[0].number == oldest {
             return Ok(());
         }
@@ -130,23 +136,25 @@ impl Files {
 
     /// Replaces the head. From then on, the loss of any frame so far is noticed.
     pub(super) fn write_head(&self) -> io::Result<()> {
-        on(&*self.disk, HEAD, || {
+        self.dir.on(HEAD, |path| {
             let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
             bytes.extend(xxh3_64(&bytes).to_le_bytes());
-            let mut file = self.disk.create(NEW_HEAD)?;
-            file.write(0, &bytes)?;
+            let new = path.with_file_name(NEW_HEAD);
+            let mut file = self.dir.disk.create(&new)?;
+            file.write_all(&bytes)?;
             file.sync()?;
-            self.disk.rename(NEW_HEAD, HEAD)?;
-            self.disk.sync()
+            self.dir.disk.rename(&new, path)?;
+            self.dir.sync()
         })
     }
 
     fn remove_unlisted(&self) -> io::Result<()> {
         let listed = self.head.segments[0].number..=self.head.last().number;
-        for name in on(&*self.disk, "", || self.disk.names())? {
+        for path in self.dir.on("", |_| self.dir.disk.list(&self.dir.path))? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
             let number = name.strip_prefix("log-").and_then(|number| number.parse().ok());
             if number.is_some_and(|number: u64| !listed.contains(&number)) {
-                on(&*self.disk, &name, || self.disk.remove(&name))?;
+                self.dir.on(&name, |path| self.dir.disk.remove_file(path))?;
             }
         }
         Ok(())
@@ -160,14 +168,14 @@ impl Head {
 }
 
 /// Turns everything that was found into entries. Blocks.
-pub(super) fn fetch(disk: &dyn Disk, found: Vec<Found>) -> io::Result<Vec<Entry>> {
+pub(super) fn fetch(dir: &Directory, found: Vec<Found>) -> io::Result<Vec<Entry>> {
     let mut open: Option<(u64, Box<dyn File>)> = None;
-    let mut read = |place: Place| {
+    let mut read = |path: &Path, place: Place| {
         let file = match &mut open {
             Some((segment, file)) if *segment == place.segment => file,
-            other => &mut other.insert((place.segment, disk.open(&name(place.segment))?)).1,
+            other => &mut other.insert((place.segment, dir.disk.open(path)?)).1,
         };
-        let bytes = file.read(place.at, place.len)?;
+        let bytes = read_at(&mut **file, place.at, place.len)?;
         if xxh3_64(&bytes) != place.checksum {
             return Err(damaged(format!("the entry at byte {} has a wrong checksum", place.at)));
         }
@@ -175,7 +183,7 @@ pub(super) fn fetch(disk: &dyn Disk, found: Vec<Found>) -> io::Result<Vec<Entry>
     };
     let entries = found.into_iter().map(|found| match found {
         Found::Cached(entry) => Ok(entry),
-        Found::Stored(place) => on(disk, &name(place.segment), || read(place)),
+        Found::Stored(place) => dir.on(&name(place.segment), |path| read(path, place)),
     });
     entries.collect()
 }
@@ -189,17 +197,16 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
 }
 
 /// Writes a whole segment, so that later flushes need not change the file's size or its blocks.
-fn create_segment(disk: &dyn Disk, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
+fn create_segment(dir: &Directory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
-    let name = name(segment.number);
-    on(disk, &name, || {
-        let mut file = disk.create(&name)?;
-        file.write(0, frame)?;
+    dir.on(&name(segment.number), |path| {
+        let mut file = dir.disk.create(path)?;
+        file.write_all(frame)?;
         for at in (frame.len() as u64..segment.size).step_by(ZEROS.len()) {
-            file.write(at, &ZEROS[..MIN_SEGMENT.min(segment.size - at) as usize])?;
+            file.write_all(&ZEROS[..MIN_SEGMENT.min(segment.size - at) as usize])?;
         }
         file.sync()?;
-        disk.sync()?;
+        dir.sync()?;
         Ok(file)
     })
 }
@@ -279,6 +286,9 @@ fn replay(salt: u64, segment: Segment, bytes: &[u8], contents: &mut Contents) ->
     let mut later = (at + SECTOR..segment.size).step_by(SECTOR as usize);
     if at < segment.used || later.any(|at| header_at(at).is_some()) {
         return Err(damaged(format!("the flushed frame at byte {at} has a wrong checksum")));
+    }
+    if header_at(at).is_some() {
+        tracing::info!("the log of the strict tables has a torn end, which is cut off");
     }
     Ok(at)
 }

@@ -12,7 +12,7 @@ mod writer;
 
 use crate::types::{Entry, LogId, Types, Vote};
 use contents::{Contents, Found};
-use disk::{Directory, Disk};
+use disk::Directory;
 use files::Files;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
@@ -20,8 +20,9 @@ use parking_lot::MutexGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
-use std::{io, mem, thread};
+use std::{io, mem};
 use tokio_util::sync::CancellationToken;
+use tombolo_platform::{current, task};
 use writer::{Shared, State};
 
 /// Weight of the entries that one limited read returns, unless a single entry has more.
@@ -36,7 +37,7 @@ pub(crate) struct Log(Arc<Handle>);
 struct Handle {
     shared: Arc<Shared>,
     /// `None` for a log in memory.
-    disk: Option<Arc<dyn Disk>>,
+    dir: Option<Directory>,
     /// Cancelled when the thread has ended.
     stopped: CancellationToken,
 }
@@ -50,18 +51,18 @@ impl Drop for Handle {
 impl Log {
     /// Creates an empty log in an existing directory, durably. Blocks.
     pub(crate) fn create(dir: &Path) -> io::Result<Log> {
-        let disk: Arc<dyn Disk> = Arc::new(Directory(dir.to_owned()));
-        let files = Files::create(disk.clone())?;
-        Log::new(Some(disk), Contents::default()).start(files)
+        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let files = Files::create(dir.clone())?;
+        Log::new(Some(dir), Contents::default()).start(files)
     }
 
     /// Opens a log, without its torn end if it has one. Blocks.
     ///
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
-        let disk: Arc<dyn Disk> = Arc::new(Directory(dir.to_owned()));
-        let (files, contents) = Files::open(disk.clone())?;
-        Log::new(Some(disk), contents).start(files)
+        let dir = Directory { disk: current().disk(), path: dir.to_owned() };
+        let (files, contents) = Files::open(dir.clone())?;
+        Log::new(Some(dir), contents).start(files)
     }
 
     /// Creates a log that reports every change as flushed at once.
@@ -79,21 +80,21 @@ impl Log {
     /// more. Later operations fail.
     pub(crate) async fn close(&self) {
         self.0.shared.close();
-        if self.0.disk.is_some() {
+        if self.0.dir.is_some() {
             self.0.stopped.cancelled().await;
         }
     }
 
-    fn new(disk: Option<Arc<dyn Disk>>, contents: Contents) -> Log {
+    fn new(dir: Option<Directory>, contents: Contents) -> Log {
         let shared = Arc::new(Shared::default());
         *shared.state.lock() = State { contents, is_frame_due: true, ..State::default() };
-        Log(Arc::new(Handle { shared, disk, stopped: CancellationToken::new() }))
+        Log(Arc::new(Handle { shared, dir, stopped: CancellationToken::new() }))
     }
 
     fn start(self, files: Files) -> io::Result<Log> {
         let shared = self.0.shared.clone();
         let stopped = self.0.stopped.clone().drop_guard();
-        thread::Builder::new().name("tombolo-log".into()).spawn(move || {
+        task::spawn_thread("tombolo-log", move || {
             if let Err(error) = shared.run(files) {
                 tracing::error!(%error, "cannot write the log of strict tables");
             }
@@ -118,7 +119,7 @@ impl Log {
     ) -> io::Result<()> {
         let mut state = self.state()?;
         change(&mut state.contents);
-        if self.0.disk.is_none() {
+        if self.0.dir.is_none() {
             drop(state);
             flushed.io_completed(Ok(()));
             return Ok(());
@@ -138,8 +139,8 @@ impl Log {
     async fn read(&self, range: Range<u64>, limit: u64) -> io::Result<Vec<Entry>> {
         let mut found = self.state()?.contents.find(range.clone(), limit);
         while let Some(segment) = found.iter().find_map(Found::segment) {
-            let disk = self.0.disk.clone().expect("only a log on disk has segments");
-            let fetched = tokio::task::spawn_blocking(move || files::fetch(&*disk, found)).await?;
+            let dir = self.0.dir.clone().expect("only a log on disk has segments");
+            let fetched = task::spawn_blocking(move || files::fetch(&dir, found)).await?;
             let Err(error) = fetched else { return fetched };
             // A purge may have deleted the segment meanwhile.
             found = self.state()?.contents.find(range.clone(), limit);

@@ -4,9 +4,11 @@ use super::contents::{Batch, Contents};
 use super::files::Files;
 use crate::types::Types;
 use openraft::storage::IOFlushed;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use std::time::Duration;
 use std::{io, mem};
+use tokio::sync::Notify;
+use tombolo_platform::task;
 
 /// Delay of a frame that nobody waits for.
 const IDLE: Duration = Duration::from_millis(100);
@@ -14,7 +16,7 @@ const IDLE: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Shared {
     pub(super) state: Mutex<State>,
-    pub(super) wake: Condvar,
+    pub(super) wake: Notify,
 }
 
 #[derive(Default)]
@@ -49,20 +51,26 @@ impl Shared {
         while let Some(round) = self.next_round() {
             self.write(&mut files, round)?;
         }
+        assert!(self.state.lock().waiting.is_empty(), "a log ends only after its last flush");
         files.write_head()
     }
 
     fn next_round(&self) -> Option<Round> {
-        let mut state = self.state.lock();
-        while state.waiting.is_empty() {
-            match (state.is_frame_due, state.ended.is_some()) {
+        let mut is_idle = false;
+        loop {
+            let mut state = self.state.lock();
+            let has_ended = state.ended.is_some();
+            let is_frame_due = state.is_frame_due;
+            if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
+                return Some(state.round());
+            }
+            drop(state);
+            match (is_frame_due, has_ended) {
                 (false, true) => return None,
-                (false, false) => self.wake.wait(&mut state),
-                (true, false) if !self.wake.wait_for(&mut state, IDLE).timed_out() => {}
-                (true, _) => break,
+                (false, false) => task::block_on(self.wake.notified()),
+                (true, _) => is_idle = task::block_for(IDLE, self.wake.notified()).is_none(),
             }
         }
-        Some(state.round())
     }
 
     pub(super) fn write(&self, files: &mut Files, (batch, callbacks): Round) -> io::Result<()> {

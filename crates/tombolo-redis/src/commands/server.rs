@@ -6,8 +6,8 @@ use crate::{
     commands::{arguments::parse_integer, deadline::millis},
     protocol::{Args, Failure, Reply},
     spec::{
-        Category, Done, FAST, FLUSHES, Group, Keys, NONE, READ, Run::Data, Spec, WHILE_JOINING,
-        WRITE, row,
+        Category, Done, FAST, FLUSHES, Group, Keys, NONE, READ, READS_TIME, Run::Data, Spec,
+        WHILE_JOINING, WRITE, row,
     },
 };
 
@@ -18,8 +18,8 @@ pub(super) const ROWS: &[Spec] = &[
     row("flushdb", -1, WRITE | FLUSHES, NONE, "[ASYNC|SYNC]",
         "Deletes every key of the selected table.", Data(flushdb))
         .listed_in(&[Category::Keyspace, Category::Dangerous]).removes(),
-    row("time", 1, FAST | WHILE_JOINING, NONE, "", "The time in Unix seconds and microseconds.",
-        Data(time)),
+    row("time", 1, FAST | WHILE_JOINING | READS_TIME, NONE, "",
+        "The time in Unix seconds and microseconds.", Data(time)),
     Spec::container("memory", Group::Server, "Use of memory."),
     row("memory|usage", -3, READ, Keys(2, 2, 1), "key [SAMPLES count]",
         "The bytes that a key takes, about.", Data(memory_usage)).shows_no_content(),

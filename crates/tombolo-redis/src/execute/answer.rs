@@ -37,12 +37,6 @@ pub struct Answer<'a> {
 }
 
 impl<'a> Answer<'a> {
-    /// Returns true if the call has used up a fixed allowance of work, and has done nothing.
-    pub fn is_long(bytes: &[u8]) -> bool {
-        // Only the trailer of such an answer is this short.
-        bytes.len() <= 9 && matches!(Answer::parse(bytes), Err(Failure::Long))
-    }
-
     /// Returns true if the call has failed as a whole, and has done nothing.
     pub fn has_failed(bytes: &[u8]) -> bool {
         let is_bare = bytes

@@ -96,6 +96,11 @@ impl Failure {
         )
     }
 
+    /// Returns true if a short run was undone, and the command has to begin again as a long one.
+    pub fn asks_for_long_run(&self) -> bool {
+        matches!(self, Failure::Elsewhere(_) | Failure::Long)
+    }
+
     /// An error with this text, which begins with its code.
     pub fn other(text: impl Into<String>) -> Failure {
         Failure::Other(text.into())

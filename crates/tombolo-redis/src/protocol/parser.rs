@@ -86,7 +86,8 @@ pub enum ProtocolError {
 
 /// Parses a line at `at` that announces a length below 10,000 after the byte `kind`. Returns the
 /// length and the position after the line.
-#[inline]
+// A call costs about as much as the work, and each word of a command has two.
+#[inline(always)]
 pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
     let (length, end) = match *input.get(at..)?.strip_prefix(&[kind])? {

@@ -12,8 +12,8 @@ pub use category::{Category, Group};
 pub use keys::{ALL, Access, BOTH, Channels, Keys, NONE, ONE, PAIRS, Scope};
 pub(crate) use keys::{BUT_LAST, Store};
 pub use row::{
-    ADMIN, AT_ONCE, FAST, FLUSHES, LISTENING, MAY_REPLICATE, NO_AUTH, READ, REMOVES, Spec,
-    WHILE_JOINING, WRITE,
+    ADMIN, AT_ONCE, FAST, FLUSHES, LISTENING, MAY_REPLICATE, NO_AUTH, READ, READS_TIME, REMOVES,
+    Spec, WHILE_JOINING, WRITE,
 };
 pub(crate) use row::{LEADER, row};
 pub(crate) use run::{Divided, Nothing, PORTION, Waits};

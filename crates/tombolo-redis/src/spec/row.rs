@@ -34,6 +34,8 @@ pub const WHILE_JOINING: u16 = 1 << 10;
 pub const FLUSHES: u16 = 1 << 11;
 /// Flag: the command only removes data, so a node that is full must find the memory to run it.
 pub const REMOVES: u16 = 1 << 12;
+/// The command reads the time of the selected table, and none of its keys.
+pub const READS_TIME: u16 = 1 << 13;
 
 /// Description and implementation of a command or subcommand.
 #[derive(Clone, Copy)]

@@ -9,11 +9,11 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
+use tombolo_platform::net::{Listener, Stream};
 use tracing::debug;
 
 use super::access::Peer;
@@ -21,6 +21,7 @@ use super::budget::{self, BUFFER, Budget};
 use super::idle::{self, Connection, Idle};
 use crate::accept::Failures;
 use crate::socket::Socket;
+use tombolo_platform::task;
 use tombolo_tls::Tls;
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
@@ -51,7 +52,7 @@ const LAST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 ///
 /// Replaces `axum::serve`, which has neither time limits nor a limit of connections.
 pub(super) async fn serve(
-    listener: TcpListener,
+    listener: Listener,
     node: Node,
     router: Router,
     tls: Option<Tls>,
@@ -87,7 +88,7 @@ pub(super) async fn serve(
         let tls = tls.clone();
         let shutdown = shutdown.clone();
         // The task owns the permit, so the slot is freed when the connection ends.
-        tokio::spawn(async move {
+        task::spawn(async move {
             let served = async {
                 let opened = Socket::open(stream, tls.as_ref(), NEEDS_TLS);
                 // hyper's time limit starts only after the TLS handshake, so the handshake needs
@@ -110,11 +111,11 @@ pub(super) async fn serve(
 /// Accepts a connection and finds a slot for it. Further connections wait in the kernel's backlog
 /// meanwhile, so that clients cannot use up the file descriptors.
 async fn next(
-    listener: &TcpListener,
+    listener: &Listener,
     room: &Arc<Semaphore>,
     spare: &Arc<Semaphore>,
     idle: &Idle,
-) -> io::Result<(TcpStream, SocketAddr, Terms, OwnedSemaphorePermit)> {
+) -> io::Result<(Stream, SocketAddr, Terms, OwnedSemaphorePermit)> {
     let (stream, peer) = listener.accept().await?;
     if room.available_permits() == 0 {
         // Connections that were just accepted may have a request to read, and must not look idle.
@@ -172,6 +173,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
+    use tokio::net::{TcpListener, TcpStream};
 
     async fn ask(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();
@@ -212,7 +214,7 @@ mod tests {
         let router = Router::new().route("/", get(|| async { "at once" })).route("/slow", slow);
         let shutdown = CancellationToken::new();
         let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
-        tokio::spawn(serve(listener, node, router, None, 2, shutdown.clone()));
+        tokio::spawn(serve(listener.into(), node, router, None, 2, shutdown.clone()));
 
         let mut served = ask(address, "/slow").await;
         asked.notified().await;

@@ -9,8 +9,8 @@ use axum::body::HttpBody;
 use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
-use tokio::runtime::Handle;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
+use tombolo_platform::task;
 
 use super::idle::Connection;
 use super::params::query_of;
@@ -38,7 +38,7 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     // Use a thread: the runtime polls its sockets only after dozens of task polls, so an
     // always-ready task would delay all clients. The thread ends with the connection, because the
     // next send fails then.
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         // Move the permit into the thread, so that it is held until the backup ends.
         let _place = place;
         caller.budget.set_borrowed(loan.is_ok());
@@ -49,7 +49,7 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
                 Ok(()) => piece.map_err(io::Error::other),
                 Err(_) => Err(io::ErrorKind::PermissionDenied.into()),
             };
-            if !Handle::current().block_on(sender.send(piece)) {
+            if !task::block_on(sender.send(piece)) {
                 break;
             }
         }

@@ -53,8 +53,7 @@ fn cell(whole: impl AsRef<[u8]>) -> Cell {
 pub(super) async fn page(Call(caller, query): Call<MembersQuery>) -> Answer {
     let key = required(query.key, query.key_base64, "key")?;
     let (_, key) = caller.locate(&query.table, key, name_of)?;
-    let table = operate::filled_table(caller.node(), &query.table)?;
-    operate::pass_barrier(&table).await?;
+    let table = operate::table_to_read(caller.node(), &query.table).await?;
     let Some(members) = members(&table, &key) else {
         let error = format!("table {:?} has no collection under this key now", query.table);
         return Err(ApiError::new(StatusCode::NOT_FOUND, error));

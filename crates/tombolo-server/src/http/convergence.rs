@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use tombolo::raw::Digest;
+use tombolo_platform::task;
 
 use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
@@ -27,7 +28,7 @@ pub(super) async fn digest(Call(caller, query): Call<DigestQuery>) -> Answer {
     // Each digest walks a whole table. The semaphore admits one at a time, and the walk runs on a
     // blocking thread, because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
-    let walked = tokio::task::spawn_blocking(move || {
+    let walked = task::spawn_blocking(move || {
         let mut share = caller.budget.share(0);
         let response = match query.part {
             None => response::ok(&DigestView::new(&table.digest(moment(query.lasting)))),

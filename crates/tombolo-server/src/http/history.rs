@@ -3,11 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo::status::TableStatus;
 use tombolo::{Node, Status};
+use tombolo_platform::task;
 
 use super::view::{ClientsSample, Sample};
 use crate::lock::lock;
@@ -50,7 +52,7 @@ impl History {
             let began = Instant::now();
             let asked = node.clone();
             // Compute the status on a blocking thread, because this thread serves all clients.
-            let status = tokio::task::spawn_blocking(move || asked.status());
+            let status = task::spawn_blocking(move || asked.status());
             if let Ok(status) = status.await {
                 self.add(sampler.take(&status, &activity));
             }

@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::extract::Extension;
+use tokio::time::Instant;
 use tombolo::Node;
 use tombolo::status::TableStatus;
+use tombolo_platform::task;
 
 use super::history::{Sampler, changes};
 use super::response::{self, Answer};
@@ -32,7 +34,7 @@ pub(super) async fn live(Extension(caller): Extension<Caller>) -> Answer {
     let place = caller.state.viewers.take()?;
     let (sender, body) = stream(&caller.budget);
     // The task owns the permit, so the slot is freed when the client disconnects.
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _place = place;
         follow(&caller, &sender).await;
     });
@@ -50,7 +52,7 @@ async fn follow(caller: &Caller, client: &Sender) {
         // With many tables an event takes milliseconds to compute, which would block all clients.
         // The blocking thread may outlive this future, so it takes `told` and returns it with the
         // event.
-        let made = tokio::task::spawn_blocking(move || {
+        let made = task::spawn_blocking(move || {
             let event = told.next(&asked);
             (event, told)
         });

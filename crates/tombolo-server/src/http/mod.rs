@@ -46,7 +46,7 @@ mod tests;
 use std::io;
 use std::sync::Arc;
 
-use tokio::net::TcpListener;
+use tombolo_platform::net::Listener;
 
 use tokio_util::sync::CancellationToken;
 use tombolo::Node;
@@ -54,6 +54,7 @@ use tombolo::Node;
 use routes::router;
 pub use settings::{Access, Settings};
 use state::ApiState;
+use tombolo_platform::task;
 
 /// Serves HTTP on `listener` until `shutdown`, then ends the open connections.
 ///
@@ -61,7 +62,7 @@ use state::ApiState;
 ///
 /// If the listener fails for good. An error of one connection closes only that connection.
 pub async fn run(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     node: Node,
     settings: Settings,
     shutdown: CancellationToken,
@@ -72,6 +73,6 @@ pub async fn run(
     // The dashboard shows a history as soon as it opens, so samples are recorded even without a
     // viewer.
     let activity = Arc::clone(&state.settings.activity);
-    tokio::spawn(state.history.clone().record(state.node.clone(), activity, shutdown.clone()));
-    accept::serve(listener, state.node.clone(), router(state), tls, most, shutdown).await
+    task::spawn(state.history.clone().record(state.node.clone(), activity, shutdown.clone()));
+    accept::serve(listener.into(), state.node.clone(), router(state), tls, most, shutdown).await
 }

@@ -8,6 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use tombolo::Kind;
 use tombolo::raw::{RawRecord, RawTable};
 use tombolo_data::{Aspect, Members};
+use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::budget::{OverBudget, Share};
@@ -42,11 +43,10 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
     if !(1..=MOST).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST}")));
     }
-    let table = operate::filled_table(caller.node(), &query.table)?;
-    operate::pass_barrier(&table).await?;
+    let table = operate::table_to_read(caller.node(), &query.table).await?;
     let turn = Arc::clone(&caller.state.searches).acquire_owned().await;
     // The search takes milliseconds, in which this thread could not serve clients.
-    let searched = tokio::task::spawn_blocking(move || {
+    let searched = task::spawn_blocking(move || {
         let _turn = turn;
         let pattern = query.pattern.unwrap_or_else(|| "*".to_owned());
         let mut page = Page::new(&table, &caller, pattern.as_bytes(), limit);
@@ -67,7 +67,7 @@ pub(super) async fn search(Call(caller, query): Call<RecordsQuery>) -> Answer {
 }
 
 pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
-    let table = operate::filled_table(caller.node(), &query.table)?;
+    let table = operate::table_to_read(caller.node(), &query.table).await?;
     if query.id.is_none() && table.kind() == Kind::Bag {
         let text = "a key of a bag has several objects: search it with /api/v1/records?match=KEY, \
                     or with `tombolo scan KEY --values`";
@@ -81,7 +81,6 @@ pub(super) async fn one(Call(caller, query): Call<RecordQuery>) -> Answer {
     };
     // Check the rights before the lookup, whose result would reveal whether the key exists.
     let (_, id) = caller.locate(table.name(), id, key_name_of)?;
-    operate::pass_barrier(&table).await?;
     let share = &mut caller.budget.share(0);
     let found = table.read(&id, |record| {
         // As on the Redis port, the record of a member is no key.

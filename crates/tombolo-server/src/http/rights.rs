@@ -3,9 +3,10 @@
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::http::StatusCode;
+use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo::{Node, Status};
 use tombolo_data::CollectionType;

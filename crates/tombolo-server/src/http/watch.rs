@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Cursor, WatchEvent};
 use tombolo_data::Aspect;
+use tombolo_platform::task;
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
 use super::budget::OverBudget;
@@ -49,7 +50,7 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
         None => table.watch(filter),
     };
     let (client, body) = stream(&caller.budget);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let _place = place;
         follow(&table, watch, pattern.as_bytes(), &caller, &client).await;
     });

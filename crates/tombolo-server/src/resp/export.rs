@@ -9,6 +9,7 @@ use tombolo::backup::BackupError;
 use tombolo::raw::{RawTable, TableCapture, cluster_time};
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
+use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
@@ -66,10 +67,10 @@ pub(crate) async fn begin(
     let export = Export { databases, libraries: captures.next(), left_out };
     let (sender, pieces) = mpsc::channel(2);
     // The thread ends with the connection, because its next write fails then.
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         let _place = place;
         if let Err(error) = export.write(dialect, &mut Sink(&sender)) {
-            let _ = sender.blocking_send(Err(error));
+            let _ = task::block_on(sender.send(Err(error)));
         }
     });
     Ok(pieces)
@@ -190,7 +191,7 @@ struct Sink<'a>(&'a mpsc::Sender<io::Result<Vec<u8>>>);
 impl Write for Sink<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let piece = &bytes[..bytes.len().min(PIECE)];
-        self.0.blocking_send(Ok(piece.to_vec())).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        task::block_on(self.0.send(Ok(piece.to_vec()))).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(piece.len())
     }
 

@@ -40,15 +40,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
 use tombolo::{CreateError, Node};
+use tombolo_platform::net::{Keepalive, Listener, Stream};
+use tombolo_platform::task;
+use tombolo_platform::task::TaskSet;
 use tombolo_redis::{PROCEDURE, Portions};
 
 use self::acl::{AclFile, AclFileError};
@@ -100,7 +100,7 @@ impl AclFile {
 ///
 /// If that table cannot be created.
 pub fn run(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     sentinel: Option<SentinelPort>,
     node: Node,
     settings: Settings,
@@ -108,11 +108,11 @@ pub fn run(
 ) -> impl Future<Output = Result<(), CreateError>> {
     // Outside of the future, because a health check may be answered before its first poll.
     node.admin().require_table(DEFAULT_TABLE);
-    listen(listener, sentinel, node, settings, shutdown)
+    listen(listener.into(), sentinel, node, settings, shutdown)
 }
 
 async fn listen(
-    listener: TcpListener,
+    listener: Listener,
     sentinel: Option<SentinelPort>,
     node: Node,
     settings: Settings,
@@ -138,10 +138,10 @@ async fn listen(
     let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel));
     shared.settings.activity.attach(&shared);
 
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::default();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
-    let _following = AbortOnDropHandle::new(tokio::spawn(follow_cluster(Arc::clone(&shared))));
-    let watching = AbortOnDropHandle::new(tokio::spawn(watch_master(Arc::clone(&shared))));
+    let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&shared))));
+    let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&shared))));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut commands = 0;
@@ -183,13 +183,13 @@ async fn listen(
 }
 
 struct Listeners {
-    data: TcpListener,
-    sentinel: Option<TcpListener>,
+    data: Listener,
+    sentinel: Option<Listener>,
 }
 
 /// A new connection.
 struct Accepted {
-    stream: TcpStream,
+    stream: Stream,
     /// True if the client has connected to the Sentinel port.
     is_sentinel: bool,
 }
@@ -261,7 +261,7 @@ fn admit(
     Accepted { stream, is_sentinel }: Accepted,
     shared: &Arc<Shared>,
     shutdown: &CancellationToken,
-    connections: &mut JoinSet<()>,
+    connections: &mut TaskSet<()>,
 ) {
     shared.counters.connections.fetch_add(1, Ordering::Relaxed);
     // No reply: a closed connection is the one thing after which every client asks for the master.
@@ -305,7 +305,7 @@ fn admit(
 }
 
 async fn serve(
-    stream: TcpStream,
+    stream: Stream,
     shared: Arc<Shared>,
     client: Arc<ClientInfo>,
     stop: &CancellationToken,
@@ -331,17 +331,13 @@ impl Drop for Entry {
     }
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
-    // Replies are already sent in whole batches, so Nagle's algorithm would only add delay.
-    stream.set_nodelay(true)?;
+fn prepare(stream: &Stream) -> io::Result<()> {
     // A machine that loses power or its network closes no connection. Without probes, its clients
     // would hold their slots for ever, and blocked ones would still consume list elements.
-    let probes =
-        TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_AFTER / 3).with_retries(3);
-    SockRef::from(stream).set_tcp_keepalive(&probes)
+    stream.tune(Keepalive { after: PROBE_AFTER, every: PROBE_AFTER / 3, probes: 3 })
 }
 
-async fn refuse(mut stream: TcpStream, reply: &str) {
+async fn refuse(mut stream: Stream, reply: &str) {
     // The result is ignored: a client that does not read the reason is refused all the same.
     let _ = stream.write_all(reply.as_bytes()).await;
 }
@@ -349,14 +345,16 @@ async fn refuse(mut stream: TcpStream, reply: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use socket2::SockRef;
+    use tokio::net::{TcpListener, TcpStream};
 
     #[tokio::test]
     async fn a_client_whose_machine_is_gone_does_not_stay_for_ever() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        prepare(&stream).unwrap();
-        let socket = SockRef::from(&stream);
+        let socket = SockRef::from(&stream).try_clone().unwrap();
+        prepare(&stream.into()).unwrap();
         assert!(socket.keepalive().unwrap());
         assert_eq!(socket.tcp_keepalive_time().unwrap(), PROBE_AFTER);
     }

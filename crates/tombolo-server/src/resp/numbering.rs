@@ -1,7 +1,8 @@
 //! Database numbers that clients give to tables.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::net::TcpListener;
+use tokio::time::Instant;
 use tombolo::Node;
 use tombolo::raw::LocalTopics;
+use tombolo_platform::net::Listener;
 
 use super::clients::registry::Registry;
 use crate::lock::lock;
@@ -33,7 +34,7 @@ const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct SentinelPort {
     /// The socket of the port.
-    pub listener: TcpListener,
+    pub listener: Listener,
     /// Names under which clients ask for the master.
     pub names: Vec<String>,
     /// Address under which clients reach this node's data.
@@ -105,7 +106,7 @@ pub(crate) struct Sentinel {
 }
 
 impl Sentinel {
-    pub(crate) fn new(node: &Node, port: SentinelPort) -> (Sentinel, TcpListener) {
+    pub(crate) fn new(node: &Node, port: SentinelPort) -> (Sentinel, Listener) {
         let sentinel = Sentinel {
             node: node.clone(),
             names: port.names,

@@ -1,12 +1,12 @@
 //! State shared by all connections of a server.
 
-use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo::{Node, WriteError};
 use tombolo_redis::CommandTable;
@@ -217,9 +217,8 @@ impl Shared {
     }
 }
 
-/// Returns 40 random hexadecimal digits, drawn from the seeds of the standard library's hash maps.
+/// Returns 40 random hexadecimal digits.
 pub(crate) fn random_id() -> String {
-    let state = RandomState::new();
-    let [a, b, c] = [1, 2, 3].map(|salt: u64| state.hash_one(salt));
+    let [a, b, c] = [(); 3].map(|()| tombolo_platform::random());
     format!("{a:016x}{b:016x}{:08x}", c >> 32)
 }

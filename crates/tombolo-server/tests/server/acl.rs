@@ -6,6 +6,7 @@ use std::{
     path::PathBuf,
 };
 
+use crate::support::wire::Wire;
 use crate::support::{
     Client, Server, cut, heal, pair, server, until,
     web::{self, request},
@@ -328,7 +329,9 @@ fn connect_from_outside(server: &Server) -> Client {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
     socket.bind(&SocketAddr::new(probe.local_addr().unwrap().ip(), 0).into()).unwrap();
     socket.connect(&server.address.into()).unwrap();
-    Client { stream: socket.into() }
+    socket.set_nonblocking(true).unwrap();
+    let open = async { tokio::net::TcpStream::from_std(socket.into()).map(Into::into) };
+    Client { stream: Wire::opened_by(open) }
 }
 
 #[test]

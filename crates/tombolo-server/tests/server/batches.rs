@@ -118,3 +118,11 @@ fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
         }
     });
 }
+
+#[test]
+fn a_new_script_in_a_transaction_is_known_to_the_command_behind_it() {
+    let commands = "multi;set k 1;eval return(7) 0;exec;\
+                    evalsha bc70ae583496ef68242126e5f723b4224435af02 0;set k 2;";
+    let replies = pipeline(&pair()[1], commands);
+    assert_eq!(replies[3..], [json!(["OK", 7]), json!(7), json!("OK")]);
+}

@@ -3,6 +3,7 @@
 use crate::support::{Client, Server, pair};
 use serde_json::json;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 /// A client of RESP3 that has a cache.
 fn tracking(server: &Server, options: &str) -> Client {
@@ -16,7 +17,7 @@ fn stale(key: &str) -> String {
     format!(">2\r\n$10\r\ninvalidate\r\n*1\r\n${}\r\n{key}\r\n", key.len())
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_is_told_once_of_a_key_that_it_has_read() {
     let servers = pair();
     let mut other = servers[1].connect();
@@ -38,7 +39,7 @@ fn a_client_is_told_once_of_a_key_that_it_has_read() {
     client.ask("get a", "$1|3|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_noloop_client_of_a_follower_is_told_only_of_the_writes_of_others() {
     let servers = crate::support::pair();
     let mut other = servers[0].connect();
@@ -50,7 +51,7 @@ fn a_noloop_client_of_a_follower_is_told_only_of_the_writes_of_others() {
     client.expect(stale("k"));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_is_told_of_a_key_in_a_table_that_was_created_anew() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -69,7 +70,7 @@ fn a_client_is_told_of_a_key_in_a_table_that_was_created_anew() {
     client.expect(stale("a"));
 }
 
-#[test]
+#[apply(simulated)]
 fn the_client_chooses_what_it_caches() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -90,7 +91,7 @@ fn the_client_chooses_what_it_caches() {
     opt_out.ask("ping", "+PONG|");
 }
 
-#[test]
+#[apply(simulated)]
 fn every_way_to_read_counts() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -113,7 +114,7 @@ fn every_way_to_read_counts() {
     client.ask("ping", "+PONG|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_can_ignore_its_own_writes() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -132,7 +133,7 @@ fn a_client_can_ignore_its_own_writes() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_is_told_of_a_key_that_it_has_read_in_a_transaction() {
     let server = Server::start(Settings::default());
     let mut client = tracking(&server, "");
@@ -143,7 +144,7 @@ fn a_client_is_told_of_a_key_that_it_has_read_in_a_transaction() {
     client.expect(stale("a"));
 }
 
-#[test]
+#[apply(simulated)]
 fn all_keys_of_one_write_are_told_in_one_message_for_each_prefix() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -162,7 +163,7 @@ fn all_keys_of_one_write_are_told_in_one_message_for_each_prefix() {
     client.ask("ping", "+PONG|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_is_told_of_keys_that_are_forgotten_to_make_room() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();
@@ -178,7 +179,7 @@ fn a_client_is_told_of_keys_that_are_forgotten_to_make_room() {
     other.refused("config set tracking-table-max-keys 0", &["between 1 and 1000000"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_of_resp2_is_told_on_another_connection() {
     let server = Server::start(Settings::default());
     let mut told = server.connect();
@@ -200,7 +201,7 @@ fn a_client_of_resp2_is_told_on_another_connection() {
     );
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_hears_that_nobody_is_told_in_its_place() {
     let server = Server::start(Settings::default());
     let mut told = server.connect();
@@ -213,7 +214,7 @@ fn a_client_hears_that_nobody_is_told_in_its_place() {
     client.expect(format!(">2\r\n$21\r\ntracking-redir-broken\r\n:{id}\r\n"));
 }
 
-#[test]
+#[apply(simulated)]
 fn options_are_those_of_redis() {
     let server = Server::start(Settings::default());
     let mut client = tracking(&server, "bcast prefix a noloop");
@@ -236,7 +237,7 @@ fn options_are_those_of_redis() {
     assert_eq!(client.call("client trackinginfo"), info);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_is_told_of_a_collection_that_it_has_read() {
     let servers = pair();
     let mut other = servers[1].connect();
@@ -260,7 +261,7 @@ fn a_change_is_told_before_the_reply_to_a_later_command() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn only_a_script_that_reads_makes_its_client_a_reader() {
     let servers = pair();
     let mut other = servers[1].connect();
@@ -274,7 +275,7 @@ fn only_a_script_that_reads_makes_its_client_a_reader() {
     client.ask(&format!("eval '{script}' 1 k"), &format!("$1|2|{}", stale("k")));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_can_ignore_the_write_of_its_own_script() {
     let servers = pair();
     let mut other = servers[1].connect();
@@ -286,7 +287,7 @@ fn a_client_can_ignore_the_write_of_its_own_script() {
     client.expect(stale("named"));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_flush_in_a_transaction_tells_that_everything_has_changed() {
     let server = Server::start(Settings::default());
     let mut other = server.connect();

@@ -2,6 +2,7 @@
 
 use crate::support::{Server, cut, heal, pair, until, web, whole};
 use std::collections::BTreeSet;
+use tombolo_world::{apply, simulated};
 
 /// Returns the places in which `server` says that it is catching up.
 fn places(server: &Server) -> BTreeSet<&'static str> {
@@ -17,7 +18,7 @@ fn places(server: &Server) -> BTreeSet<&'static str> {
     places.into_iter().filter(|(_, says)| *says).map(|(place, _)| place).collect()
 }
 
-#[test]
+#[apply(simulated)]
 fn a_node_that_applies_a_large_difference_says_so_and_stays_ready() {
     let servers = pair();
     assert_eq!(places(&servers[1]), BTreeSet::new());

@@ -3,6 +3,7 @@
 use crate::support::{Client, Server, cut, heal, pair, until, whole};
 use serde_json::json;
 use tombolo::raw::RawTable;
+use tombolo_world::{apply, simulated};
 
 /// Gives the key `k` 3,000 members, by a command in which `#` stands for a number.
 fn fill(client: &mut Client, command: &str, member: &str) {
@@ -23,7 +24,7 @@ fn writes(servers: &[Server]) -> u64 {
     tables.filter(|table| table.name == "default").map(|table| table.writes).sum()
 }
 
-#[test]
+#[apply(simulated)]
 fn one_write_deletes_a_large_collection_and_every_node_frees_it() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -44,7 +45,7 @@ fn one_write_deletes_a_large_collection_and_every_node_frees_it() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn members_that_follow_the_delete_stay() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -59,7 +60,7 @@ fn members_that_follow_the_delete_stay() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -77,7 +78,7 @@ fn the_delete_removes_what_it_saw_and_frees_it_during_a_split() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn subscribers_hear_of_the_delete_once() {
     let servers = pair();
     let [mut client, mut subscriber] = servers.each_ref().map(Server::connect);

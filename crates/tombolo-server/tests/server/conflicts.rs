@@ -4,6 +4,7 @@ use crate::support::{Client, Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
 use tombolo::Ack;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 /// Two nodes with a table `t` and a connection to each that has selected it and speaks RESP3.
 pub fn declared(words: &str) -> ([Server; 2], [Client; 2]) {
@@ -40,7 +41,7 @@ fn metric(server: &Server, name: &str) -> String {
     text.lines().find_map(|line| line.strip_prefix(&head)).unwrap().to_owned()
 }
 
-#[test]
+#[apply(simulated)]
 fn an_alarm_lasts_until_its_conflict_is_resolved() {
     let (servers, mut clients) = declared("policy merge_only");
     cut(&servers);
@@ -91,12 +92,12 @@ fn an_alarm_lasts_until_its_conflict_is_resolved() {
     both_read(&mut clients, "k", &Value::Null);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_merge_is_undone_while_another_table_is_selected() {
     let (servers, mut clients) = declared("policy newest");
     cut(&servers);
     clients[0].ask("set k first", "+OK|");
-    std::thread::sleep(std::time::Duration::from_millis(5));
+    tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
     clients[1].ask("set k second", "+OK|");
     heal(&servers);
     whole(&servers);
@@ -123,7 +124,7 @@ fn a_merge_is_undone_while_another_table_is_selected() {
     clients[0].refused(&format!("tombolo undo {id}"), &["was written since"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_held_table_previews_its_merge_and_merges_on_approval() {
     let (servers, mut clients) = declared("policy newest merge hold");
     clients[0].ask("set before 0", "+OK|");
@@ -160,7 +161,7 @@ fn a_held_table_previews_its_merge_and_merges_on_approval() {
     assert_eq!(metric(&servers[0], "held_apart"), "0");
 }
 
-#[test]
+#[apply(simulated)]
 fn one_side_of_a_held_table_is_chosen() {
     let (servers, mut clients) = declared("policy ignore");
     cut(&servers);
@@ -176,7 +177,7 @@ fn one_side_of_a_held_table_is_chosen() {
     clients[0].refused("tombolo choose t", &["is not kept apart"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn bags_of_two_islands_are_united() {
     let (servers, mut clients) = declared("kind bag policy newest");
     let bags = servers.each_ref().map(|server| server.node.raw_table("t").unwrap());
@@ -192,7 +193,7 @@ fn bags_of_two_islands_are_united() {
     clients[0].refused("tombolo resolve t k VALUE x", &["in a bag", "others are added"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn an_alteration_reaches_the_other_node() {
     let (servers, mut clients) = declared("");
     clients[0].ask("tombolo alter t policy merge_only", "+OK|");
@@ -208,7 +209,7 @@ fn an_alteration_reaches_the_other_node() {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn receipts_and_waits_name_the_peers_with_a_write() {
     let (servers, mut clients) = declared("");
     clients[0].ask("tombolo receipt", "_|");
@@ -241,7 +242,7 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
     assert_eq!(clients[0].call("get k"), "x");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_resolution_is_acknowledged_like_any_write() {
     let timeout = std::time::Duration::from_millis(100);
     let settings = Settings { ack: Ack::Count(2), ack_timeout: timeout, ..Settings::default() };

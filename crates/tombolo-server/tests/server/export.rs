@@ -1,7 +1,7 @@
 //! SYNC, which sends the numbered databases as a data file of Redis; and streams in dumps.
 
 use std::collections::BTreeMap;
-use std::io::{BufReader, Read};
+use std::io::Read;
 use std::time::Duration;
 
 use serde_json::json;
@@ -31,8 +31,8 @@ struct Content {
 }
 
 fn read(client: &mut Client, mark: &str) -> Result<Content, ReadError> {
-    let mut stream = BufReader::new(&client.stream);
-    let mut file = Reader::open(&mut stream)?;
+    let stream = &mut client.stream;
+    let mut file = Reader::open(&mut *stream)?;
     let mut content = Content::default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     while let Some(entry) = file.next_entry()? {
@@ -171,7 +171,7 @@ fn an_export_needs_the_right_to_read_everything_until_its_end() {
     assert_eq!(export(&mut server.connect_as("mover", "p")).keys.len(), 100);
     let mut client = server.connect_as("mover", "p");
     let mark = begin(&mut client);
-    until("the file has begun", || client.stream.peek(&mut [0; 64]).unwrap() == 64);
+    until("the file has begun", || client.stream.has_input(64));
     run(&mut admin, "acl setuser mover -sync");
     let keys = read(&mut client, &mark).map(|content| content.keys.len());
     assert!(matches!(keys, Err(ReadError::Truncated { .. })), "{keys:?}");

@@ -3,6 +3,7 @@
 use crate::support::{Server, cut, heal, pair, until, web, whole};
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 use web::{get, post, refused};
 
 fn server() -> Server {
@@ -32,7 +33,7 @@ fn both_hold(servers: &[Server], key: &[u8], expected: Option<&[u8]>) {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn health_readiness_and_the_status() {
     let server = server();
     assert_eq!(web::request(server.http, "GET", "/health", "", ""), (200, "alive\n".to_owned()));
@@ -67,7 +68,7 @@ fn health_readiness_and_the_status() {
     refused(post(server.http, "/api/v1/converged", Value::Null), 405, &["accepts only GET"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn tables_are_created_and_altered() {
     let server = server();
     let create = |body| post(server.http, "/api/v1/tables/create", body);
@@ -119,7 +120,7 @@ fn conflict(policy: &str) -> [Server; 2] {
     declare(&servers, &json!({ "name": "t", "policy": policy }));
     cut(&servers);
     put(&servers[0], "t", b"k\xff", b"one\xff");
-    std::thread::sleep(std::time::Duration::from_millis(5));
+    tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
     put(&servers[1], "t", b"k\xff", b"two");
     heal(&servers);
     whole(&servers);
@@ -138,7 +139,7 @@ fn listed(servers: &[Server], field: &str) -> Value {
     found
 }
 
-#[test]
+#[apply(simulated)]
 fn an_undecided_conflict_is_listed_and_resolved() {
     let servers = conflict("merge_only");
     let found = listed(&servers, "undecided");
@@ -190,7 +191,7 @@ fn an_undecided_conflict_is_listed_and_resolved() {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn a_decided_conflict_is_undone() {
     let servers = conflict("newest");
     let found = listed(&servers, "conflicts");
@@ -214,7 +215,7 @@ fn a_decided_conflict_is_undone() {
     refused(get(servers[0].http, "/api/v1/conflicts?table=x"), 404, &["no table \"x\""]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_list_has_the_newest_conflicts_and_counts_the_rest() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t", "policy": "merge_only" }));
@@ -237,7 +238,7 @@ fn a_list_has_the_newest_conflicts_and_counts_the_rest() {
     assert!(times.len() == 20 && times.is_sorted_by(|one, next| one >= next), "{times:?}");
 }
 
-#[test]
+#[apply(simulated)]
 fn joins_are_previewed_approved_and_chosen() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t", "policy": "newest", "merge": "hold" }));
@@ -282,7 +283,7 @@ fn joins_are_previewed_approved_and_chosen() {
     both_hold(&servers, b"one", Some(b"again"));
 }
 
-#[test]
+#[apply(simulated)]
 fn equal_tables_converge_and_have_one_digest() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t" }));
@@ -330,7 +331,7 @@ fn equal_tables_converge_and_have_one_digest() {
     refused(get(servers[0].http, path), 400, &["from 0 to 255"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn drills_cut_heal_and_rehearse() {
     let servers = pair();
     declare(&servers, &json!({ "name": "t" }));
@@ -364,7 +365,7 @@ fn drills_cut_heal_and_rehearse() {
     refused(drill("cut"), 400, &["name the peer to cut off"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn only_drills_need_the_drills_flag() {
     let server = Server::named("n1", &[], Settings::default(), false);
     for path in ["cut?peer=n2", "heal", "rehearse?on=true"] {
@@ -375,7 +376,7 @@ fn only_drills_need_the_drills_flag() {
     declare(&[server], &json!({ "name": "t" }));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_made_up_password_opens_no_node_without_one() {
     let server = server();
     let ask = |host: &str, login: &str| {

@@ -1,6 +1,5 @@
 //! The work of a client that is thrown out is dropped, wherever it waits.
 
-use std::net::TcpStream;
 use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -69,8 +68,8 @@ fn send_writes(server: &Server, user: &str) -> [Client; 5] {
 }
 
 fn post_write(server: &Server) -> Client {
-    let mut client = Client { stream: TcpStream::connect(server.http).unwrap() };
-    client.stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let mut client = Client::connect(server.http);
+    client.stream.set_limit(Duration::from_secs(30));
     client.send(
         "POST /api/v1/records/set?table=default&key=f&value=1 HTTP/1.1\r\n\
          Authorization: Bearer deleted:pw\r\n\r\n",

@@ -203,9 +203,9 @@ fn an_idle_client_is_disconnected_once_there_is_a_timeout() {
 fn health_is_served_beside_idle_connections() {
     let server = Server::start(Settings::default());
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(server.http).unwrap()).collect();
-    let mut probe = Client { stream: TcpStream::connect(server.http).unwrap() };
+    let mut probe = Client::connect(server.http);
     // Idle connections are closed after 10 s, which is too late for a probe.
-    probe.stream.set_read_timeout(Some(Duration::from_secs(7))).unwrap();
+    probe.stream.set_limit(Duration::from_secs(7));
     probe.send(format!("GET /health HTTP/1.1\r\nHost: {}\r\n\r\n", server.http));
     assert_eq!(probe.line(), "HTTP/1.1 200 OK");
     drop(idle);
@@ -217,13 +217,13 @@ fn strangers_that_keep_asking_make_room_for_probes() {
     server.connect().ask("acl setuser default >word", "+OK|");
     // Each wrong password keeps its connection busy for a while, so that these last for minutes.
     let guesses = "GET / HTTP/1.1\r\nAuthorization: Bearer x\r\n\r\n".repeat(1_200);
-    let connect = || Client { stream: TcpStream::connect(server.http).unwrap() };
+    let connect = || Client::connect(server.http);
     let places = http::Settings::default().max_connections;
     let mut strangers: Vec<_> = (0..places).map(|_| connect()).collect();
     strangers.iter_mut().for_each(|stranger| stranger.send(&guesses));
     for stranger in &mut strangers {
         assert_eq!(stranger.line(), "HTTP/1.1 401 Unauthorized");
-        stranger.stream.set_nonblocking(true).unwrap();
+        stranger.stream.set_limit(Duration::ZERO);
     }
     assert_eq!(web::request(server.http, "GET", "/health", "", "").0, 200);
     let is_closed = |stranger: &mut Client| {
@@ -314,7 +314,7 @@ fn the_commands_of_a_client_that_does_not_read_wait_within_the_budget() {
     client.command(&[b"SET", b"large", &vec![b'v'; 1 << 20]]);
     client.expect("+OK\r\n");
     client.ask("config set maxmemory 1", "+OK|");
-    client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.stream.set_limit(Duration::from_secs(30));
     client.send("get large\r\n".repeat(100) + "del large\r\n");
     let many = "get large\r\n".repeat(100_000);
     let closed = (0..100).find_map(|_| client.stream.write_all(many.as_bytes()).err());
@@ -330,14 +330,14 @@ fn a_client_may_send_a_whole_pipeline_before_it_reads() {
     let value = vec![b'v'; 100_000];
     for (server, closes) in crate::support::pair().iter().zip([true, false]) {
         let mut client = server.connect();
-        client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+        client.stream.set_limit(Duration::from_secs(30));
         client.ask("set n 0", "+OK|");
         for _ in 0..ROUNDS {
             client.command(&[b"ECHO", &value]);
             client.command(&[b"INCR", b"n"]);
         }
         if closes {
-            client.stream.shutdown(Shutdown::Write).unwrap();
+            client.stream.socket().shutdown(Shutdown::Write).unwrap();
         }
         for round in 1..=ROUNDS {
             assert!(client.bulk() == value);
@@ -351,7 +351,7 @@ fn a_client_may_send_a_whole_pipeline_behind_a_command_that_blocks() {
     const ROUNDS: usize = 400;
     let server = Server::start(Settings::default());
     let mut client = server.connect();
-    client.stream.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.stream.set_limit(Duration::from_secs(30));
     client.send("blpop jobs 0\r\n");
     (0..ROUNDS).for_each(|_| client.command(&[b"SET", b"k", &[b'v'; 100_000]]));
     server.connect().ask("rpush jobs a", ":1|");

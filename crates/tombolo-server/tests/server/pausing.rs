@@ -2,8 +2,9 @@
 
 use crate::support::{Client, Server, until};
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
-#[test]
+#[apply(simulated)]
 fn writes_wait_until_the_last_pause_ends_and_are_made_in_order() {
     let server = Server::start(Settings::default());
     let mut operator = server.connect();
@@ -20,7 +21,7 @@ fn writes_wait_until_the_last_pause_ends_and_are_made_in_order() {
     operator.ask("get k", "$1|3|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_pause_ends_with_its_connection() {
     let server = Server::start(Settings::default());
     let mut operator = server.connect();
@@ -35,7 +36,7 @@ fn a_pause_ends_with_its_connection() {
     operator.ask("set k 2", "+OK|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_pause_ends_after_its_time() {
     let server = Server::start(Settings::default());
     let mut operator = server.connect();
@@ -47,7 +48,7 @@ fn a_pause_ends_after_its_time() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn invalid_pauses_are_refused_without_effect() {
     let server = Server::start(Settings::default());
     let mut client = server.connect();
@@ -66,7 +67,7 @@ fn invalid_pauses_are_refused_without_effect() {
     client.ask("set k 1", "+OK|");
 }
 
-#[test]
+#[apply(simulated)]
 fn after_a_pause_a_command_waits_as_usual() {
     let server = Server::start(Settings::default());
     let mut operator = server.connect();
@@ -88,7 +89,7 @@ fn after_a_pause_a_command_waits_as_usual() {
     operator.ask("llen list", ":1|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_can_leave_during_a_pause() {
     let server = Server::start(Settings::default());
     server.connect().ask("client pause 600000", "+OK|");
@@ -97,7 +98,7 @@ fn a_client_can_leave_during_a_pause() {
     client.expect_end();
 }
 
-#[test]
+#[apply(simulated)]
 fn clients_of_a_node_wait_for_the_end_of_their_pause() {
     let server = Server::start(Settings::default());
     let mut operator = server.connect();

@@ -3,8 +3,9 @@
 use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
 use serde_json::json;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
-#[test]
+#[apply(simulated)]
 fn a_message_reaches_the_subscribers_on_every_node() {
     let one = Server::start(Settings::default());
     let two = Server::named("n2", &[&one], Settings::default(), false);
@@ -33,7 +34,7 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     until("the end of the subscribers is known", || client.call("publish news x") == 0);
 }
 
-#[test]
+#[apply(simulated)]
 fn subscriptions_are_counted_and_end() {
     let (_server, mut client) = server();
     client.ask(
@@ -59,7 +60,7 @@ fn subscriptions_are_counted_and_end() {
     client.ask("publish a x", ":0|");
 }
 
-#[test]
+#[apply(simulated)]
 fn resp3_clients_go_on_with_commands() {
     let (server, mut client) = server();
     client.call("hello 3");
@@ -75,7 +76,7 @@ fn resp3_clients_go_on_with_commands() {
     assert!(list.as_str().unwrap().contains(" flags=P db=0 sub=1 psub=0 ssub=0 "), "{list}");
 }
 
-#[test]
+#[apply(simulated)]
 fn shard_channels_are_apart() {
     let servers = pair();
     let mut subscriber = servers[0].connect();
@@ -91,7 +92,7 @@ fn shard_channels_are_apart() {
     client.ask("pubsub channels", "*0|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_client_that_does_not_read_is_disconnected_and_slows_nobody() {
     let settings = Settings { max_unread: 100_000, ..Settings::default() };
     let server = Server::start(settings);
@@ -111,7 +112,7 @@ fn a_client_that_does_not_read_is_disconnected_and_slows_nobody() {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn notifications_tell_of_keys_on_whichever_node_they_change() {
     let servers = pair();
     let mut subscriber = servers[0].connect();
@@ -162,7 +163,7 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
     expect("__keyevent@3__:expired", "k");
 }
 
-#[test]
+#[apply(simulated)]
 fn the_expiry_of_a_collection_or_counter_is_told_once() {
     let server = Server::start(Settings::default());
     let mut subscriber = server.connect();
@@ -180,7 +181,7 @@ fn the_expiry_of_a_collection_or_counter_is_told_once() {
     subscriber.ask("ping", "*2|$4|pong|$0||");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
     let (_server, mut client) = server();
     client.send("client reply off\r\nget a\r\n");
@@ -189,7 +190,7 @@ fn a_subscription_is_confirmed_to_a_client_that_wants_no_replies() {
     client.ask("unsubscribe", "*3|$11|unsubscribe|$4|news|:0|");
 }
 
-#[test]
+#[apply(simulated)]
 fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
     let [asked, other] = pair();
     asked.connect().ask("config set notify-keyspace-events Eg", "+OK|");
@@ -202,7 +203,7 @@ fn notifications_stay_on_when_the_node_has_gone_that_was_asked_for_them() {
     assert_eq!(subscriber.reply()[2], "session");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_command_on_several_members_is_one_event() {
     let servers = pair();
     let mut subscriber = servers[1].connect();
@@ -229,7 +230,7 @@ fn a_command_on_several_members_is_one_event() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn increments_that_are_taken_away_are_told_once() {
     let (server, mut client) = server();
     let mut subscriber = server.connect();
@@ -252,7 +253,7 @@ fn increments_that_are_taken_away_are_told_once() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
     let servers = pair();
     let mut client = servers[0].connect();
@@ -278,7 +279,7 @@ fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
     assert_eq!(other.reply()[3], "rain");
 }
 
-#[test]
+#[apply(simulated)]
 fn more_changes_than_a_table_keeps_end_its_subscribers_and_empty_the_caches() {
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events EA", "+OK|");

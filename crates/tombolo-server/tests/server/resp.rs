@@ -2,6 +2,7 @@
 
 use std::{io::Write, thread, time::Duration};
 
+use crate::support::wire::Wire;
 use crate::support::{Server, encode, pair, server, until};
 use tombolo::Ack;
 use tombolo_server::resp::Settings;
@@ -211,7 +212,7 @@ fn clients_are_killed() {
     other.expect_end();
     client.ask(&format!("client kill id {id}"), ":0|");
     let mut blocked = server.connect();
-    let address = blocked.stream.local_addr().unwrap();
+    let address = blocked.stream.socket().local_addr().unwrap();
     blocked.ask("set a 1", "+OK|");
     blocked.send("wait 5 0\r\n");
     until("the client waits", || client.info("clients").contains("blocked_clients:1"));
@@ -227,7 +228,7 @@ fn clients_are_killed() {
 #[test]
 fn pipelining_keeps_the_order() {
     let (_server, mut client) = server();
-    let mut writer = client.stream.try_clone().unwrap();
+    let mut writer = Wire::of(client.stream.socket().clone());
     let sender = thread::spawn(move || {
         for n in 0..20_000 {
             let n = n.to_string();

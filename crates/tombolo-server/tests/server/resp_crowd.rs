@@ -2,7 +2,6 @@
 
 use std::{
     env, fs,
-    net::TcpStream,
     process::{Command, Output},
 };
 
@@ -69,7 +68,7 @@ fn assert_passed(output: &Output) {
 fn crowd() {
     let Ok(target) = env::var(TARGET) else { return };
     let (address, count) = target.split_once(' ').unwrap();
-    let connect = |_| Client { stream: TcpStream::connect(address).unwrap() };
+    let connect = |_| Client::connect(address.parse().unwrap());
     let mut clients: Vec<Client> = (0..count.parse().unwrap()).map(connect).collect();
     clients.iter_mut().for_each(|client| client.ask("ping", "+PONG|"));
     std::io::stdin().read_line(&mut String::new()).unwrap();

@@ -3,6 +3,7 @@
 use crate::support::{Client, Server, cut, heal, pair, until, web::request};
 use serde_json::json;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 /// Starts a server with the user `ada`. Returns it with an administrator and with `ada`.
 fn with_user(rules: &str) -> (Server, Client, Client) {
@@ -13,7 +14,7 @@ fn with_user(rules: &str) -> (Server, Client, Client) {
     (server, admin, ada)
 }
 
-#[test]
+#[apply(simulated)]
 fn a_later_change_on_another_island_brings_back_neither_a_user_nor_a_password() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
@@ -33,7 +34,7 @@ fn a_later_change_on_another_island_brings_back_neither_a_user_nor_a_password() 
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_user_that_two_islands_created_is_turned_off_by_the_latest_change() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
@@ -42,14 +43,14 @@ fn a_user_that_two_islands_created_is_turned_off_by_the_latest_change() {
     one.ask("acl setuser app on >old", "+OK|");
     two.ask("acl setuser app on >old +get", "+OK|");
     // Writes of one millisecond on two islands have no order.
-    std::thread::sleep(std::time::Duration::from_millis(20));
+    tombolo_platform::task::sleep(std::time::Duration::from_millis(20));
     one.ask("acl setuser app off", "+OK|");
     heal(&servers);
     until("both have the same users", || one.call("acl list") == two.call("acl list"));
     two.refused("auth app old", &["WRONGPASS"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_user_that_is_created_again_keeps_no_connection_of_the_old_one() {
     let servers = pair();
     let mut admin = servers[0].connect();
@@ -62,7 +63,7 @@ fn a_user_that_is_created_again_keeps_no_connection_of_the_old_one() {
     thief.expect_end();
 }
 
-#[test]
+#[apply(simulated)]
 fn no_command_pretends_to_revoke_the_configured_password() {
     let server = Server::start(Settings { password: Some("old".into()), ..Settings::default() });
     let mut admin = server.connect_as("default", "old");
@@ -73,7 +74,7 @@ fn no_command_pretends_to_revoke_the_configured_password() {
     admin.ask("acl setuser default <more", "+OK|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_waiting_pop_needs_its_rights_when_the_element_comes() {
     let (_server, mut admin, mut ada) = with_user("~* +@all");
     ada.send("blpop jobs 0\r\n");
@@ -84,7 +85,7 @@ fn a_waiting_pop_needs_its_rights_when_the_element_comes() {
     admin.ask("llen jobs", ":1|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_zero_byte_does_not_make_a_forbidden_table_match_a_pattern() {
     let (_server, mut admin, mut ada) = with_user("~* +@all db=*-test");
     admin.ask("tombolo create pay", "+OK|");
@@ -93,7 +94,7 @@ fn a_zero_byte_does_not_make_a_forbidden_table_match_a_pattern() {
     admin.ask("tombolo drop pay", "+OK|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_pattern_that_would_end_a_selector_is_refused() {
     let (_server, mut admin, _) = with_user("~f(x[)]");
     for rule in ["~f(x)", "&f(x)", "%R~f(x)", "db=a),b", "+select|1)"] {
@@ -101,7 +102,7 @@ fn a_pattern_that_would_end_a_selector_is_refused() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_script_creates_no_database_that_its_user_may_not_use() {
     let (server, _, mut ada) = with_user("~* +@all db=0");
     let script = b"redis.call('select', 9) return redis.call('get', 'a')";
@@ -110,14 +111,14 @@ fn a_script_creates_no_database_that_its_user_may_not_use() {
     assert!(server.node.raw_table("db9").is_none());
 }
 
-#[test]
+#[apply(simulated)]
 fn the_category_operate_has_the_commands_of_an_operator() {
     let (_server, _, mut ada) = with_user("~* +@operate");
     ada.ask("tombolo create carts", "+OK|");
     ada.refused("config set hz 9", &["NOPERM"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_collection_is_shown_over_http_only_to_users_who_may_read_its_type() {
     let (server, mut admin, _) = with_user("~* +@read -@hash");
     admin.ask("hset profile card secret", ":1|");
@@ -129,7 +130,7 @@ fn a_collection_is_shown_over_http_only_to_users_who_may_read_its_type() {
     assert!(page.contains("red") && !page.contains("secret"), "{page}");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_write_that_waits_for_a_pause_needs_its_rights_when_the_pause_ends() {
     for (pause, unpause) in [
         ("tombolo pause default 60000", "tombolo unpause default"),

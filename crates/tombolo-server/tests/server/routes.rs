@@ -1,7 +1,6 @@
 //! Every route of HTTP has the rights and the budget of the Redis port.
 
 use std::io::Read;
-use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::{Client, Server, cut, heal, pair, server, until, web};
@@ -36,8 +35,8 @@ fn requests(server: &Server, table: &str) -> Vec<String> {
 }
 
 fn open(server: &Server, request: &str) -> Client {
-    let mut client = Client { stream: TcpStream::connect(server.http).unwrap() };
-    client.stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let mut client = Client::connect(server.http);
+    client.stream.set_limit(Duration::from_secs(30));
     client.send(format!("{request} HTTP/1.0\r\nAuthorization: Bearer ada:pw\r\n\r\n"));
     client
 }
@@ -174,7 +173,7 @@ fn a_restore_ends_when_its_user_is_deleted() {
         backup.stream.read_to_end(&mut answer).unwrap();
         let file = &answer[answer.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4..];
         admin.ask("set k new", "+OK|");
-        let mut restore = Client { stream: TcpStream::connect(server.http).unwrap() };
+        let mut restore = Client::connect(server.http);
         restore.send(format!(
             "POST /api/v1/restore?table={table} HTTP/1.1\r\nAuthorization: Bearer ada:pw\r\n\
              Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tombolo::Node;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 use crate::support::{Client, Server, cut, heal, pair, trio, until, web, whole};
 
@@ -60,7 +61,7 @@ fn has_majority(server: &Server) -> bool {
     web::get(server.http, "/ready?majority").0 == 200
 }
 
-#[test]
+#[apply(simulated)]
 fn all_sentinels_name_one_master_in_both_protocols() {
     let servers = sentinels();
     let port = servers[0].address.port().to_string();
@@ -87,7 +88,7 @@ fn all_sentinels_name_one_master_in_both_protocols() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_change_of_the_master_is_announced() {
     let [one, two, three] = sentinels();
     let mut listener = three.connect_to_sentinel();
@@ -106,7 +107,7 @@ fn a_change_of_the_master_is_announced() {
     assert_eq!(listener.reply()[2], format!("shop {} {}", told(&two), told(&one)));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_node_that_is_not_ready_is_not_named() {
     let servers = sentinels();
     let mut operator = servers[0].connect();
@@ -116,7 +117,7 @@ fn a_node_that_is_not_ready_is_not_named() {
     servers.iter().for_each(|server| until_it_names(server, Some(&servers[0])));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_master_that_is_cut_off_names_none_and_sends_its_clients_away() {
     let servers = sentinels();
     let [one, two, three] = &servers;
@@ -146,7 +147,7 @@ fn a_master_that_is_cut_off_names_none_and_sends_its_clients_away() {
     stays.ask("ping", "+PONG|");
 }
 
-#[test]
+#[apply(simulated)]
 fn another_node_that_is_cut_off_closes_its_connections_once_and_serves_on() {
     let servers = sentinels();
     let mut idle = servers[2].connect();
@@ -158,7 +159,7 @@ fn another_node_that_is_cut_off_closes_its_connections_once_and_serves_on() {
     until_it_names(&servers[1], Some(&servers[0]));
 }
 
-#[test]
+#[apply(simulated)]
 fn only_one_side_of_a_split_is_ready_with_a_majority() {
     let servers = trio();
     assert!(servers.iter().all(has_majority));
@@ -175,7 +176,7 @@ fn only_one_side_of_a_split_is_ready_with_a_majority() {
     until("n3 has a majority", || has_majority(&servers[2]));
 }
 
-#[test]
+#[apply(simulated)]
 fn of_two_halves_the_one_with_the_lowest_name_has_the_majority() {
     let servers = pair();
     cut(&servers);
@@ -184,7 +185,7 @@ fn of_two_halves_the_one_with_the_lowest_name_has_the_majority() {
     assert!(has_majority(&servers[1]));
 }
 
-#[test]
+#[apply(simulated)]
 fn the_port_asks_for_a_login_and_reaches_no_data() {
     let password = Some("secret".into());
     let server = start("n1", None, Settings { password, ..Settings::default() });
@@ -214,7 +215,7 @@ fn the_port_asks_for_a_login_and_reaches_no_data() {
     client.expect_end();
 }
 
-#[test]
+#[apply(simulated)]
 fn clients_of_the_sentinel_count_towards_the_limit() {
     let server = start("n1", None, Settings { max_connections: 1, ..Settings::default() });
     let mut first = server.connect_to_sentinel();

@@ -4,6 +4,7 @@
 use crate::support::{Client, Server, whole};
 use serde_json::json;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 /// Saves a session. A second key with an empty value expires at its end, and the hash later.
 fn save(client: &mut Client, id: &str, millis: u64) {
@@ -32,7 +33,7 @@ fn next_end(listener: &mut Client) -> String {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn sessions_and_their_events_outlive_the_node_that_the_program_began_with() {
     let one = Server::start(Settings::default());
     let two = Server::named("n2", &[&one], Settings::default(), false);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use tombolo::Consistency;
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 use crate::support::{Client, Server, cut, heal, pair, strict_trio, trio, trio_with, until, whole};
 
@@ -57,24 +58,24 @@ fn serves_all_that_wait(servers: &[Server; 3]) {
     ada.ask("xread block 10 streams s $", "*-1|");
 }
 
-#[test]
+#[apply(simulated)]
 fn all_that_wait_are_served_in_an_ordered_table() {
     serves_all_that_wait(&trio());
 }
 
-#[test]
+#[apply(simulated)]
 fn all_that_wait_are_served_in_an_eventual_table() {
     let settings = Settings { consistency: Consistency::Eventual, ..Settings::default() };
     serves_all_that_wait(&trio_with(&settings));
 }
 
-#[test]
+#[apply(simulated)]
 fn all_that_wait_are_served_in_a_strict_table() {
     let dir = tempfile::tempdir().unwrap();
     serves_all_that_wait(&strict_trio(dir.path(), Settings::default()));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_consumer_stops_waiting_when_its_group_is_gone_and_a_reader_does_not() {
     let servers = pair();
     let mut writer = servers[0].connect();
@@ -108,7 +109,7 @@ fn a_consumer_stops_waiting_when_its_group_is_gone_and_a_reader_does_not() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn nothing_waits_in_a_transaction_or_a_script() {
     let servers = pair();
     let mut client = servers[1].connect();
@@ -120,7 +121,7 @@ fn nothing_waits_in_a_transaction_or_a_script() {
     client.ask("xgroup createconsumer s g c", ":0|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_reader_that_waits_for_the_last_entry_gets_only_that_one() {
     let servers = pair();
     let mut reader = waiting(&servers[1], "xread block 0 streams s +");
@@ -171,14 +172,14 @@ fn watches_only_the_entries(servers: &[Server; 3]) {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn the_work_of_a_group_is_no_change_for_watch() {
     watches_only_the_entries(&trio());
     let dir = tempfile::tempdir().unwrap();
     watches_only_the_entries(&strict_trio(dir.path(), Settings::default()));
 }
 
-#[test]
+#[apply(simulated)]
 fn each_change_is_announced_on_another_node() {
     let servers = pair();
     let mut subscriber = servers[1].connect();
@@ -210,7 +211,7 @@ fn each_change_is_announced_on_another_node() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_cached_range_is_invalidated_by_an_entry() {
     let servers = pair();
     let mut client = servers[1].connect();
@@ -221,7 +222,7 @@ fn a_cached_range_is_invalidated_by_an_entry() {
     assert_eq!(client.reply(), json!(["invalidate", ["s"]]));
 }
 
-#[test]
+#[apply(simulated)]
 fn after_a_split_a_group_delivers_the_entries_of_both_sides() {
     // Large entries are applied in parts. The nodes are catching up meanwhile, and hold some back.
     for padding in [0, 1 << 20].map(|size| vec![b'x'; size]) {
@@ -261,7 +262,7 @@ fn after_a_split_a_group_delivers_the_entries_of_both_sides() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
     let servers = pair();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -277,7 +278,7 @@ fn an_approximate_trim_goes_on_where_the_entries_of_two_sides_alternate() {
     clients[0].ask("xlen s", ":10|");
 }
 
-#[test]
+#[apply(simulated)]
 fn watch_sees_the_delete_of_a_stream_of_which_a_split_has_left_only_a_group() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);
@@ -293,7 +294,7 @@ fn watch_sees_the_delete_of_a_stream_of_which_a_split_has_left_only_a_group() {
     two.ask("multi\r\nset other 1\r\nexec", "+OK|+QUEUED|*-1|");
 }
 
-#[test]
+#[apply(simulated)]
 fn consumers_empty_a_stream_that_has_filled_its_table() {
     let servers = pair();
     let mut client = servers[0].connect();

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tombolo::{Consistency, Evict, Node};
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
 use crate::support::web::{get, post, refused};
 use crate::support::{Client, Server, heal, strict_trio, until, whole};
@@ -41,7 +42,7 @@ fn insist(client: &mut Client, line: &str) -> Value {
     reply
 }
 
-#[test]
+#[apply(simulated)]
 fn a_read_on_any_node_sees_the_latest_write() {
     let (_dir, servers) = trio();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -62,7 +63,7 @@ fn a_read_on_any_node_sees_the_latest_write() {
     clients[2].refused("tombolo pause default 100", &["strict table cannot be paused"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     let ack_timeout = Duration::from_secs(1);
     let (_dir, servers) = trio_with(Settings { ack_timeout, ..Settings::default() });
@@ -118,7 +119,7 @@ fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     assert_eq!(insist(&mut pipelining, "get k"), "new");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_watch_notices_a_key_that_came_and_went() {
     let (_dir, servers) = trio();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -139,7 +140,7 @@ fn a_watch_notices_a_key_that_came_and_went() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_blocked_client_and_a_cache_learn_of_writes_on_another_node() {
     let (_dir, servers) = trio();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -157,7 +158,7 @@ fn a_blocked_client_and_a_cache_learn_of_writes_on_another_node() {
     assert_eq!(clients[1].reply(), json!(["invalidate", ["claimed"]]));
 }
 
-#[test]
+#[apply(simulated)]
 fn keys_of_all_types_expire_without_requests_and_then_the_log_rests() {
     let (_dir, servers) = trio();
     let [mut writer, mut listener] = [1, 2].map(|at| servers[at].connect());
@@ -179,17 +180,18 @@ fn keys_of_all_types_expire_without_requests_and_then_the_log_rests() {
     let applied = || servers[0].node.status().strict.unwrap().applied;
     until("the log rests", || {
         let before = applied();
-        std::thread::sleep(Duration::from_millis(1_500));
+        tombolo_platform::task::sleep(Duration::from_millis(1_500));
         applied() == before
     });
     // The table's time has stood still meanwhile, and must not shorten this time to live.
-    let before = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let before =
+        tombolo_platform::wall().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
     let set = json!({ "table": "default", "key": "k", "value": "v", "ttl_ms": 60_000 });
     assert_eq!(post(servers[2].http, "/api/v1/records/set", set).0, 200);
     assert!(writer.call("pexpiretime k").as_u64().unwrap() > before + 59_000);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_large_collection_is_deleted_and_filled_again_at_once() {
     let (_dir, servers) = trio();
     let mut clients = servers.each_ref().map(Server::connect);
@@ -207,7 +209,7 @@ fn a_large_collection_is_deleted_and_filled_again_at_once() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_full_strict_table_refuses_writes_whatever_the_eviction_policy_is() {
     let maxmemory_policy = Some("allkeys-lru".parse::<Evict>().unwrap());
     let (_dir, servers) = trio_with(Settings { maxmemory_policy, ..Settings::default() });
@@ -242,7 +244,7 @@ fn every_node_saves_the_number_of_a_new_table_without_waiting_for_its_interval()
     until("the others have saved it", || has_saved("n1") && has_saved("n3"));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_server_with_strict_databases_waits_for_nodes_with_a_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let settings = Settings { consistency: Consistency::Strict, ..Settings::default() };

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Command, words};
 use tombolo_redis::spec::{Run, WRITE};
+use tombolo_world::{apply, simulated};
 
 /// Examples of every command on data.
 const CORPUS: &str = include_str!("../../../tombolo-redis/tests/commands/corpus.txt");
@@ -31,7 +32,7 @@ fn has_both(server: &Server, key: usize) -> bool {
     server.node.raw_table("t").unwrap().siblings(key.to_string().as_bytes()).len() == 2
 }
 
-#[test]
+#[apply(simulated)]
 fn only_commands_that_ignore_the_value_replace_undecided_siblings() {
     let table = CommandTable::new([]);
     let lines: Vec<_> = CORPUS.lines().filter(|it| it.starts_with(char::is_alphabetic)).collect();
@@ -54,7 +55,7 @@ fn only_commands_that_ignore_the_value_replace_undecided_siblings() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn an_undecided_key_fails_its_transaction_and_nothing_else_of_a_pipeline() {
     let (servers, clients) = in_conflict("ordered", 1);
     for mut client in clients {

@@ -4,8 +4,9 @@ use crate::support::trio_with;
 use tombolo::Ack;
 
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
-#[test]
+#[apply(simulated)]
 fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
     let servers = trio_with(&Settings { ack: Ack::Local, ..Settings::default() });
     let mut client = servers[1].connect();
@@ -23,7 +24,7 @@ fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
     client.ask("wait 2 20000", ":2|");
 }
 
-#[test]
+#[apply(simulated)]
 fn a_pop_does_not_go_to_a_client_that_left_with_a_command_behind_it() {
     let servers = crate::support::pair();
     for server in &servers {

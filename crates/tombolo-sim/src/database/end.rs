@@ -4,7 +4,7 @@ use crate::model::{Item, Type};
 use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::Consistency;
+use tombolo_core::{Consistency, Store};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -73,7 +73,10 @@ impl World {
                 let item = shown.keys.get(&key);
                 let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
                 let may_stay = !is_due && (lives_on || self.clients.history.may_hide(&key));
-                if may_stay || streams.contains_key(&key) {
+                // The rest of its members may have been lost with their process (rule 15).
+                let awaits_members = subject.aspect == Aspect::Cleared
+                    && !t.origins().covers_all(&t.store().reach_of(record));
+                if may_stay || !is_due && awaits_members || streams.contains_key(&key) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));

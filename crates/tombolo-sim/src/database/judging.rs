@@ -171,7 +171,7 @@ impl World {
         let found = self.shown_at(process, after).content;
         let expected = model.at(after);
         let written = self.keys_written(dots);
-        for (key, effect) in &model.effects {
+        for (at, (key, effect)) in model.effects.iter().enumerate() {
             let item = expected.keys.get(key);
             // An earlier string returns when the later one expires.
             let may_return = after > time && !self.clients.history.is_serial(key);
@@ -181,7 +181,13 @@ impl World {
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
             let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
-            let is_put = matches!(effect, Effect::Put(_, member) if is_held(&member.name));
+            // An element may come and go beside an equal one, and the model cannot tell them apart.
+            let is_taken = |name: &String| {
+                let removal = (key.clone(), Effect::Remove(Type::List, name.clone()));
+                model.effects[at + 1..].contains(&removal)
+            };
+            let is_put =
+                matches!(effect, Effect::Put(_, it) if is_held(&it.name) && !is_taken(&it.name));
             if is_put && !written.contains(key) && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
                 return Err(self.broken(process, "what was written stays", text));
@@ -403,7 +409,8 @@ impl World {
             && ![old, new].into_iter().flatten().any(has_deadlines);
         let is_one_redis =
             self.config.calm && self.config.tables[0].consistency == Consistency::Ordered;
-        let (is_written, is_changed) = history.written_since(key, knew);
+        let time = shown.time.min(before.shown.time);
+        let (is_written, is_changed) = history.written_since(key, knew, time);
         let must_abort = differs || is_one_redis && is_changed;
         let may_abort = !is_one_redis || is_written || history.may_expire(key, self.clients.latest);
         if if has_run { !must_abort } else { may_abort } {

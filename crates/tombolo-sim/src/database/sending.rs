@@ -7,9 +7,9 @@ use crate::clients::{Form, Watch, Work};
 use crate::oracle::Cause;
 use crate::sight::Sight;
 use crate::world::World;
-use tombolo_core::Evict;
+use tombolo_core::{Dot, Evict};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Call, Pressure, Reads, Refusal, Transaction, Watched};
+use tombolo_data::{Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
 
 /// Largest number of steps that an upkeep may need before it has no more to do.
 const UPKEEP_STEPS: usize = 10_000;
@@ -162,6 +162,28 @@ impl World {
         self.judge_work(process, &work, before, Ending::Nothing, packets);
     }
 
+    /// Returns those writes of a process's upkeep that may not have waited for another node: for
+    /// lack of memory, for one of which it has never heard, or for one that has left with a write
+    /// of the key.
+    fn unawaited(&self, process: usize, mut dots: Vec<Dot>) -> Vec<Dot> {
+        let me = &self.procs[process];
+        let members = me.node.members();
+        let has_stranger = || self.procs.iter().any(|other| !members.knows_name(&other.id.name));
+        if dots.is_empty() || self.config.frees_early() || has_stranger() {
+            return dots;
+        }
+        let slot = |process| self.procs[self.by_incarnation[&process]].slot;
+        let awaited: Vec<_> = members.awaited().into_iter().map(slot).chain([me.slot]).collect();
+        let is_lost = |dot: &&Dot| {
+            !awaited.contains(&slot(dot.origin))
+                && me.seen_of(self.database(), dot.origin) < dot.seq
+        };
+        let key = |dot: &Dot| Subject::of(&self.op(*dot).key).key;
+        let lost: Vec<_> = self.clients.writes.iter().flatten().filter(is_lost).map(key).collect();
+        dots.retain(|dot| lost.contains(&key(dot)));
+        dots
+    }
+
     /// Does up to `steps` steps of the database's upkeep, as the engine does.
     pub(crate) fn keep_up_database(&mut self, process: usize, steps: usize) {
         let table = self.database();
@@ -174,8 +196,9 @@ impl World {
             let (upkeep, packets) = done.expect("the process has the database");
             packets.iter().for_each(|_| self.sight(Sight::Cleaned));
             packets.iter().for_each(|dots| self.note_folds(process, dots));
-            if self.config.frees_early() {
-                self.note_freed_early(process, &packets.concat());
+            let early = self.unawaited(process, packets.concat());
+            if !early.is_empty() {
+                self.note_freed_early(process, &early);
             }
             upkeep.conflicts.iter().for_each(|_| self.sight(Sight::TypeLost));
             if let Err(violation) = self.check_losers(process, &packets.concat()) {

@@ -145,7 +145,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     whole::check(world, &view)?;
     // An older write of a forgotten member may win over a delete (rule 7).
     if !world.config.forgetting {
-        newest_wins::check(&view)?;
+        newest_wins::check(world, &view)?;
     }
     let lives = dead_for_ever::check(&view)?;
     let banished = hide::banished(&view, &lives);

@@ -28,7 +28,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
 /// followed back to the newest visible value that it replaced.
 fn written(log: &Log, dot: Dot) -> Option<(Stamp, Dot)> {
     let op = log.find(dot)?;
-    // A merged sum renews its last increment, and not a reset beside that.
+    // A sum renews its last increment, and not a reset beside that.
     let counts = |it: &Op| it.value.iter().any(|value| Subject::of(&it.key).counts(value));
     let replaced = op.replaces.iter().filter_map(|dot| log.find(*dot));
     let renewed = replaced.filter(|it| !counts(op) || counts(it));

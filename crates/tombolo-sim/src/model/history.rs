@@ -104,12 +104,21 @@ impl History {
     }
 
     /// Tests if a key was written by transactions beyond `knew`, and if these have changed it.
-    pub(crate) fn written_since(&self, key: &str, knew: &[Known]) -> (bool, bool) {
+    /// A removal from a collection that has expired at `time` is no change.
+    pub(crate) fn written_since(&self, key: &str, knew: &[Known], time: u64) -> (bool, bool) {
         let Some(Key { states, is_open, .. }) = self.keys.get(key) else { return (false, false) };
         let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Known::Wholly));
         let (old, new) = states.split_at(known.count());
         let old = old.last().and_then(|(_, state)| state.as_ref());
-        let is_changed = new.iter().any(|(_, state)| state.is_some() && state.as_ref() != old);
+        let expired = old.filter(|old| old.expires.is_some_and(|at| at <= time));
+        let is_rest = |item: &Item| {
+            expired.is_some_and(|old| {
+                item.expires == old.expires
+                    && item.members.iter().all(|it| old.members.contains(it))
+            })
+        };
+        let mut items = new.iter().filter_map(|(_, state)| state.as_ref());
+        let is_changed = items.any(|item| Some(item) != old && !is_rest(item));
         (*is_open || !new.is_empty(), is_changed && !is_open)
     }
 

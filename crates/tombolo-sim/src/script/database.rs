@@ -9,12 +9,13 @@ use tombolo_core::Declaration;
 use tombolo_data::Pressure;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 11] = [
+pub(super) const WORDS: [&str; 12] = [
     "database",
     "streams",
     "calm",
     "watch-key",
     "sealed",
+    "short",
     "full",
     "send",
     "exec",
@@ -42,8 +43,9 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         world.watch_key(process, words[2].to_string());
         return Ok(());
     }
-    if words[0] == "full" {
-        world.procs[process].node.tables().pressure.set(Pressure::Over);
+    if ["short", "full"].contains(&words[0]) {
+        let pressure = if words[0] == "short" { Pressure::Short } else { Pressure::Over };
+        world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }
     let now = world.local(process).0;

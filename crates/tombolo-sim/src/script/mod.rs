@@ -41,7 +41,7 @@
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
 //! | `calm` | says that no fault follows, so that an ordered database must be one Redis |
 //! | `watch-key N KEY` | sends `WATCH` for the next `exec` of N |
-//! | `full N` | puts N far beyond its memory limit |
+//! | `short N`, `full N` | puts N near its memory limit, or far beyond |
 //! | `sealed N` | lets time pass until all sums on N are sealed, and every node knows that |
 //! | `tick N` | passes the time to N |
 //! | `deliver A B LANE COUNT` | delivers the next frames |

@@ -288,3 +288,23 @@ fn while_the_end_of_a_sync_is_applied_a_deleted_value_that_comes_late_is_not_sho
          whole",
     );
 }
+
+/// Node 1 reports that it has the delete, while its response with the older write is held up.
+#[test]
+fn a_report_that_overtakes_a_response_makes_no_delete_stable() {
+    scenario(
+        2,
+        "start all \n link all \n wait 60
+         put 0 a first \n wait 60
+         cut 0 1 \n unlink 0 1
+         put 1 a older \n pass 5 \n del 0 a
+         heal 0 1 \n link 0 1
+         deliver 0 1 messages 99 \n deliver 1 0 messages 99
+         come 1 0 asked
+         hold 1 0 messages 100
+         wait 90
+         tombstones 0 1
+         whole
+         expect 0 a -",
+    );
+}

@@ -214,3 +214,22 @@ fn a_relay_that_lacks_what_its_ops_follow_is_not_asked_without_end() {
         expect 2 b 2";
     scenario(3, &format!("one-step 10000 \n {ORDERED}{}{script}", shape(3, &[(0, 1), (1, 2)], 0)));
 }
+
+/// Node 2 follows node 0 through node 1, whose lease is older than that route.
+#[test]
+fn a_leader_has_the_writes_of_a_peer_that_comes_through_its_child() {
+    for frames in 1..6 {
+        let script = format!(
+            "claim 0 b y \n rest
+             cut 0 2 \n cut 1 2 \n unlink 0 2 \n unlink 1 2 \n wait 100
+             claim 2 a x \n rest \n done 2
+             heal 0 2 \n heal 1 2
+             hold 1 0 messages 30 \n link 1 2 \n rest
+             link 0 2 \n deliver 0 2 messages {frames} \n hold 0 2 messages 30 \n rest
+             claim 0 a y \n rest
+             whole
+             siblings 0 a x"
+        );
+        scenario(3, &format!("{ORDERED}{script}"));
+    }
+}

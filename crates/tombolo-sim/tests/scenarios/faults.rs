@@ -151,6 +151,28 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
     );
 }
 
+/// Node 0 knows a member and not its clock, so it removes no expired value.
+#[test]
+fn records_go_with_their_owner_although_no_clock_is_known() {
+    scenario(
+        2,
+        "declare policy=newest owner_down=hide
+         start all
+         link all
+         wait 60
+         put 1 a mine
+         wait 20
+         cut 0 1
+         unlink 0 1
+         crash 1
+         restart 1
+         up 0 1
+         wait 300
+         records 0 0
+         whole",
+    );
+}
+
 /// A node that starts has an old declaration of the table. It must drop the decisions about owners
 /// that it made by that declaration when it learns of the alteration.
 #[test]
@@ -172,6 +194,24 @@ fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes()
          wait 200
          expect 1 a mine
          expect 0 a mine
+         whole",
+    );
+}
+
+#[test]
+fn a_delete_outlasts_its_owner_after_the_table_was_altered_to_hide() {
+    scenario(
+        3,
+        "declare policy=last_writer_wins
+         start all \n link all \n wait 60
+         put 0 a first \n rest
+         cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2
+         put 0 a older \n wait 20
+         del 1 a \n wait 20
+         alter 2 policy=newest owner_down=hide \n wait 20
+         crash 1 \n wait 20 \n restart 1 \n link 1 2 \n wait 300
+         heal 0 1 \n heal 0 2 \n link 0 1 \n wait 300 \n link 0 2 \n wait 300
+         expect 0 a -
          whole",
     );
 }

@@ -44,6 +44,18 @@ fn the_first_leftovers_wait_for_a_renewal_and_the_others_do_not() {
 }
 
 #[test]
+fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
+    across_a_split(
+        100_000,
+        "send 0 SADD k0 a b c d e f g h i j k l m n o p q r s t u v w x y z ; PEXPIREAT k0 +200",
+        "wait 300 \n records 0 27
+         short 0 \n send 0 SADD k1 a \n wait 100
+         records 0 22",
+        "",
+    );
+}
+
+#[test]
 fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() {
     across_a_split(
         0,
@@ -118,4 +130,44 @@ fn an_expired_collection_stays_hidden_while_a_sync_removes_it() {
             "records 1 0",
         );
     }
+}
+
+/// Node 0 learns from node 1 that the marker is gone, between the capture and the walk for node 2.
+#[test]
+fn a_sync_brings_a_clear_marker_that_its_answerer_has_dropped_meanwhile() {
+    let large = "b".repeat(3_000);
+    let exchange = |a, b| format!("deliver {a} {b} messages 99 \n deliver {b} {a} messages 99 \n");
+    let story = format!(
+        "leftovers 0 \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a c d e f g {large} \n wait 60
+         cut 2 0 \n cut 2 1 \n unlink 2 0 \n unlink 2 1
+         send 1 DEL k0 ; SADD k1 a \n rest \n tick 1 \n records 1 1
+         heal 2 0 \n link 2 0 \n {}
+         link 0 1 \n {}
+         answer 1 0 99 \n deliver 1 0 messages 99 \n {}
+         records 0 1
+         rest
+         read 2 EXISTS k0 = 0
+         whole",
+        exchange(0, 2).repeat(3),
+        exchange(1, 0).repeat(3),
+        "finish 0 \n".repeat(20),
+    );
+    scenario(3, &story);
+}
+
+/// Node 1 misses the delete of the expired member, and gets the ops that follow it.
+#[test]
+fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_members() {
+    scenario(
+        2,
+        "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a ; PEXPIREAT k0 +30 \n wait 20 \n pass 20
+         send 0 SADD k0 b \n rest
+         hold 1 0 messages 400 \n overflow 0 1 \n wait 390
+         read 1 SMEMBERS k0 = b
+         whole
+         records 1 1",
+    );
 }

@@ -141,3 +141,39 @@ fn a_renewal_outlasts_the_delete_of_a_sibling_that_had_expired() {
          expect 1 a kept",
     );
 }
+
+/// Node 1 gives its increment an expiry, and node 0 keeps the field alive by a later one. The
+/// oracle compares each reply with the content after it.
+#[test]
+fn a_write_keeps_the_expired_increment_that_its_field_still_counted() {
+    for write in ["send 0 HINCRBY k0 a 8", "propose 0 HINCRBY k0 a 8"] {
+        let story = format!(
+            "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+             cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+             send 1 HINCRBY k0 a 4 ; HPEXPIREAT k0 +200 FIELDS 1 a \n wait 10
+             send 0 HINCRBY k0 a 2
+             heal 0 1 \n link 0 1 \n wait 180 \n pass 15
+             read 0 HGET k0 a = 6
+             {write} \n wait 200
+             read 1 HGET k0 a = 14
+             whole"
+        );
+        scenario(2, &story);
+    }
+}
+
+#[test]
+fn a_set_without_an_expiry_ends_that_of_the_increments() {
+    for between in ["", "DEL k0 ;", "SET k0 2 PXAT +900 ;"] {
+        let story = format!(
+            "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
+             cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+             send 0 SET k0 1 PXAT +200 ; INCRBY k0 4 ; {between} SET k0 1073741824
+             send 1 INCRBY k0 8
+             heal 0 1 \n link 0 1 \n wait 300
+             read 0 GET k0 = 1073741832
+             whole"
+        );
+        scenario(2, &story);
+    }
+}

@@ -32,6 +32,19 @@ fn two_islands_generate_different_ids_in_one_millisecond() {
     on_two_nodes(&format!("{SPLIT} \n send 0 XADD k0 5-* v a \n send 1 XADD k0 5-* v b"));
 }
 
+/// No leader is known yet, so each node proposes to itself.
+#[test]
+fn two_proposals_that_wait_until_a_split_generate_different_ids() {
+    let story = format!(
+        "streams consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         propose 0 XADD k0 5-* v a
+         propose 1 XADD k0 5-* v b
+         {SPLIT} \n whole
+         read 0 XLEN k0 = 2"
+    );
+    scenario(2, &story);
+}
+
 #[test]
 fn two_islands_that_forgot_each_other_generate_different_ids() {
     on_two_nodes(&format!(

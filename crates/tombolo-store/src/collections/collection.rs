@@ -274,6 +274,12 @@ impl data::Collection for Collection {
         records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry()))).collect()
     }
 
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)> {
+        let Some(summed) = self.members().and_then(|it| it.summed(name)) else { return Vec::new() };
+        let records = summed.lapsed(now);
+        records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry()))).collect()
+    }
+
     fn has_sums(&self) -> bool {
         self.members().is_some_and(Members::has_sums)
     }

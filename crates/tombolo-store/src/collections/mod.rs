@@ -501,10 +501,7 @@ impl Changing<'_> {
                 let removed = collection.add_marker(part.name, &stored);
                 removed.into_iter().for_each(|members| cleared.push_all(members));
             }
-            // A collection that has ended must not count as a key on a node where nobody reads it.
-            if let Some(ended) = collection.lifetime().filter(|lifetime| lifetime.has_ended()) {
-                collection.settle(ended.floor);
-            }
+            collection.settle_floor();
         });
         // Readers skip the index while this is 0, and a frozen collection may be its last.
         let spread = self.state.in_order.len().max(self.state.frozen.len());

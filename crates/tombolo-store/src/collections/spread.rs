@@ -251,6 +251,15 @@ impl Spread {
         }
     }
 
+    /// Hides the members of earlier collections under the key. On a node where nobody reads it,
+    /// they would otherwise count as a key, and the upkeep would not find them.
+    pub(super) fn settle_floor(&mut self) {
+        if let Some(lifetime) = self.lifetime.filter(|it| it.has_ended() || it.floor > self.cutoff)
+        {
+            self.settle(lifetime.floor);
+        }
+    }
+
     /// True if the cutoff at `now` is the same as at the last call of [`Spread::settle`].
     pub(super) fn is_settled(&self, now: Millis) -> bool {
         self.cutoff == self.cutoff_at(now)

@@ -67,6 +67,12 @@ impl Summed {
         self.sums.iter().chain(&self.base).filter(move |record| has_expired && is_visible(record))
     }
 
+    /// The records that count, although they have expired at `now`.
+    pub(super) fn lapsed(&self, now: Millis) -> impl Iterator<Item = &Record> {
+        let all = self.sums.iter().chain(&self.base);
+        all.filter(move |record| !record.entry().is_visible(now)).filter(self.is_live())
+    }
+
     /// The sums that count.
     pub(super) fn live_sums(&self) -> impl Iterator<Item = &Record> {
         self.sums.iter().filter(self.is_live())

@@ -140,7 +140,7 @@ fn lead(
     let clock = Millis(leader.time().max(START).0.saturating_add_signed(ahead));
     let reader = leader.database.reader.clone();
     let mut writer = tombolo_data::Writer { records: &reader, ..leader.database.at(clock) };
-    let mut round = writer.round(clock, Vec::new());
+    let mut round = writer.begin_entry(clock, Vec::new());
     writer.clean_in(&mut round);
     let mut answers = Vec::new();
     let mut expected = Vec::new();

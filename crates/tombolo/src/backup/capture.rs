@@ -107,16 +107,14 @@ impl Node {
                 error: Box::new(error),
             })?;
         }
-        let (are_strict, parts): (Vec<bool>, Vec<&SharedTable>) = tables
-            .iter()
-            .flat_map(|table| table.parts().iter().map(|part| (table.is_strict(), &**part)))
-            .unzip();
+        let parts: Vec<&SharedTable> =
+            tables.iter().flat_map(|table| table.parts()).map(|part| &**part).collect();
         let (captures, now) = capture_all(&parts)
-            .map_err(|part| BackupError::CatchingUp { table: part.name.clone() })?;
-        let begun = |((is_strict, part), capture): ((bool, &SharedTable), Capture)| {
-            let at = if is_strict { part.now() } else { now };
-            TableCapture { name: part.name.clone(), capture, at }
+            .map_err(|part| BackupError::CatchingUp { table: part.name().to_owned() })?;
+        let begun = |(part, capture): (&SharedTable, Capture)| {
+            let at = if part.is_strict() { part.now() } else { now };
+            TableCapture { name: part.name().to_owned(), capture, at }
         };
-        Ok(are_strict.into_iter().zip(parts).zip(captures).map(begun).collect())
+        Ok(parts.into_iter().zip(captures).map(begun).collect())
     }
 }

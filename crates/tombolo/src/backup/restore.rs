@@ -8,10 +8,11 @@ use crate::model::debug_as;
 use crate::node::Node;
 use crate::shared::SharedTable;
 use crate::snapshot::{Content, Reader, content};
-use crate::timer;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tombolo_core::{Declaration, Dot, Incarnation, VersionVector};
+use tombolo_platform::current;
+use tombolo_platform::timer;
 
 /// Time limit for the peers to confirm a restore, after its last write.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(30);
@@ -156,7 +157,7 @@ impl Restore {
         for target in self.targets.iter_mut().flatten() {
             target.flush().await?;
             open += target.open_bytes();
-            if open > self.node.engine().memory.room() {
+            if open > self.node.engine().tables().memory().room() {
                 return Err(target.too_large());
             }
         }
@@ -206,19 +207,19 @@ impl Restore {
         // The writes to a strict table are on the disks of a majority already.
         let parts = tables.filter(|table| !table.is_strict()).flat_map(|table| table.parts());
         let wanted: Vec<_> = parts.map(|part| (part, part.peek(|table| table.seen()))).collect();
-        let begun = Instant::now();
+        let begun = current().steady();
         loop {
-            let mut lacking = self.node.engine().other_members();
+            let mut lacking = self.node.engine().driver().other_members();
             lacking.retain(|(peer, _)| wanted.iter().any(|(part, seen)| lacks(part, *peer, seen)));
             let names = lacking.into_iter().map(|(_, name)| name);
             let is_up = |name: &String| {
-                self.up.contains(name) || self.node.engine().mesh.named(name).is_some()
+                self.up.contains(name) || self.node.engine().mesh().named(name).is_some()
             };
             let (nodes, down): (Vec<_>, Vec<_>) = names.partition(is_up);
             if nodes.is_empty() {
                 return Ok(down);
             }
-            if begun.elapsed() >= CONFIRMED_WITHIN {
+            if current().steady() - begun >= CONFIRMED_WITHIN {
                 return Err(RestoreError::Late { nodes });
             }
             timer::sleep(LOOK_AGAIN).await;
@@ -241,7 +242,7 @@ impl Node {
             header: None,
             is_feeding: false,
             targets: Vec::new(),
-            up: self.engine().mesh.links().iter().map(|link| link.peer.name.clone()).collect(),
+            up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
         }
     }
 }

@@ -110,7 +110,7 @@ impl Node {
         let source = |(number, capture)| Source { number, capture, saving: None };
         let sources = numbers.zip(captures).map(source).collect();
         let header = Header {
-            cluster: self.engine().local.cluster().to_owned(),
+            cluster: self.engine().admission().local().cluster().to_owned(),
             node: self.name().to_owned(),
             at: now().0,
             has_all_tables: only.is_none(),

@@ -7,11 +7,12 @@ use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::snapshot::content;
 use crate::table::RawTable;
-use crate::timer;
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tombolo_data::Value;
 use tombolo_data::saved::{Comparison, Found, Piece, Saving};
+use tombolo_platform::current;
+use tombolo_platform::timer;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Time limit for one transaction to find its leader, and to be acknowledged.
@@ -125,9 +126,9 @@ impl Target {
     /// value that the cluster has replaced, and the key would be skipped.
     pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
         let Some(table) = &self.table else { return Ok(()) };
-        let begun = Instant::now();
+        let begun = current().steady();
         while !table.is_withdrawn() && (!table.is_writable() || table.is_catching_up()) {
-            if begun.elapsed() >= CAUGHT_UP_WITHIN {
+            if current().steady() - begun >= CAUGHT_UP_WITHIN {
                 return Err(self.failure(WriteError::NotReady));
             }
             timer::sleep(Duration::from_millis(10)).await;
@@ -173,7 +174,7 @@ impl Target {
     /// Adds pieces of `key` to the next transaction of its fragment, and runs that once it is full.
     async fn write(&mut self, key: &[u8], pieces: Pieces) -> Result<(), RestoreError> {
         let Some(table) = self.table.as_ref().filter(|_| !self.dry_run) else { return Ok(()) };
-        let fragment = usize::from(table.part(key).fragment);
+        let fragment = usize::from(table.part(key).fragment());
         let unwritten = &mut self.unwritten[fragment];
         unwritten.bytes.extend(pieces.bytes);
         unwritten.writes += pieces.writes;

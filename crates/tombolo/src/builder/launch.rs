@@ -1,13 +1,12 @@
 //! Starting a node from its builder.
 
 use super::NodeBuilder;
-use crate::callback::events::{Hook, NodeEvent, run_hook};
+use crate::callback::events::{Hook, NodeEvent};
 use crate::clock::{now, steady, unix_micros};
-use crate::engine::discovery::{self, Search};
-use crate::engine::driver;
-use crate::engine::registry::{Host, Registry};
-use crate::engine::{Engine, Expected, Orders, Parts, accept, dial};
-use crate::engine::{cleaning, memory, upgrade};
+use crate::engine::parts::membership::Expected;
+use crate::engine::parts::tables::registry::{Host, Registry};
+use crate::engine::parts::upgrade;
+use crate::engine::{Engine, Setup, tasks};
 use crate::handle::Handle;
 use crate::mesh::handshake::Local;
 use crate::mesh::pulse::Pulse;
@@ -17,21 +16,25 @@ use crate::node::Node;
 use crate::node::departure::Departure;
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
-use crate::{strict, timer};
+use crate::strict;
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tombolo_core::{Limits, NodeId, Settings};
-use tombolo_discovery::{Discovery, Registration, Static};
+use tombolo_discovery::{Discovery, Static};
+use tombolo_platform::net::Listener;
+use tombolo_platform::task::Runtime;
+use tombolo_platform::{disk, timer};
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, OLDEST_PROTOCOL, Secret};
 
 /// Time that a start waits at most for the subscriptions of the other nodes.
 const SUBSCRIPTIONS: Duration = Duration::from_millis(500);
+
+/// Time that a start which has failed waits at most until its port is free.
+const PORT_FREED: Duration = Duration::from_secs(2);
 
 impl NodeBuilder {
     /// Starts the node. Returns once the addresses that are known at the start were tried, or after
@@ -48,24 +51,28 @@ impl NodeBuilder {
     pub async fn start(self) -> Result<Node, StartError> {
         timer::start().map_err(StartError::Thread)?;
         let (runtime, thread) = if self.on_current_runtime {
-            (tokio::runtime::Handle::try_current().or(Err(StartError::NoRuntime))?, None)
+            (tokio::runtime::Handle::try_current().or(Err(StartError::NoRuntime))?.into(), None)
         } else {
-            let (handle, stop) = own_thread().map_err(StartError::Thread)?;
+            let (handle, stop) = Runtime::start("tombolo-tide").map_err(StartError::Thread)?;
             (handle, Some(stop))
         };
         let node = self.launch(&runtime, thread).await?;
         let started = async {
             // Until the known addresses were tried, the node may learn that its name is taken, and
             // stop.
-            while !node.engine().node.lock().has_started() {
+            while !node.engine().driver().lock().has_started() {
                 timer::sleep(Duration::from_millis(5)).await;
             }
             // The first messages of the program must find their subscribers.
-            let _ = timer::timeout(SUBSCRIPTIONS, node.engine().topics.settled()).await;
+            let _ = timer::timeout(SUBSCRIPTIONS, node.engine().links().topics().settled()).await;
         };
         tokio::select! {
             () = started => {}
-            reason = node.stopped() => return Err(StartError::Stopped(reason)),
+            reason = node.stopped() => {
+                // The caller may start again at once. The runtime of the port may be blocked.
+                let _ = timer::timeout(PORT_FREED, node.engine().life().port_freed()).await;
+                return Err(StartError::Stopped(reason));
+            }
         }
         Ok(node)
     }
@@ -73,7 +80,7 @@ impl NodeBuilder {
     /// Creates the node and starts its tasks.
     async fn launch(
         mut self,
-        runtime: &tokio::runtime::Handle,
+        runtime: &Runtime,
         thread: Option<oneshot::Sender<()>>,
     ) -> Result<Node, StartError> {
         if !self.detector.is_sound() {
@@ -97,29 +104,34 @@ impl NodeBuilder {
         let is_blank = found.as_ref().is_some_and(Found::is_empty) && !self.begin.at_once;
         let (predecessor, id) = next_process(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address, level).await?;
-        let parts = self.parts(local, predecessor, expected);
-        let (engine, orders) = Engine::new(parts, runtime.clone());
-        engine.is_blank.store(is_blank && expected.least > 1, Relaxed);
+        let setup = self.setup(local, predecessor, expected, is_blank);
+        let (engine, orders) = Engine::new(setup, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
             let loader = Arc::clone(keeper);
             let into = Arc::clone(&engine);
             blocking(runtime, move || loader.load(&into, found)).await??;
-            engine.spawn(Arc::clone(keeper).run(Arc::clone(&engine)));
+            engine.spawn_vital(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
         let strict = strict::start(&engine, dir);
+        engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), Arc::clone(&strict)));
         let pulse =
-            Pulse::start(Arc::clone(&engine.mesh), self.detector).map_err(StartError::Thread)?;
+            Pulse::start(Arc::clone(engine.mesh()), self.detector).map_err(StartError::Thread)?;
         let handle = Handle::new(Arc::clone(&engine), strict, thread);
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
         spawn_hooks(&node, self.hooks, self.down_hooks);
-        spawn_tasks(&engine, listener, orders, pulse);
-        discovery::spawn(&search(&engine), backends);
+        tasks::start(&engine, listener, orders, pulse, backends);
         Ok(node)
     }
 
-    /// Creates the node machine, and the other parts of the engine.
-    fn parts(&self, local: Local, predecessor: Option<NodeId>, expected: Expected) -> Parts {
+    /// Creates the node machine, and all else that the engine starts with.
+    fn setup(
+        &self,
+        local: Local,
+        predecessor: Option<NodeId>,
+        expected: Expected,
+        is_blank: bool,
+    ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
         let common = Common::new(Arc::clone(&self.functions), self.max_memory);
@@ -145,7 +157,7 @@ impl NodeBuilder {
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
         let detector = self.detector;
-        Parts {
+        Setup {
             predecessor,
             local,
             common,
@@ -155,6 +167,7 @@ impl NodeBuilder {
             detector,
             begin_after,
             expected,
+            is_blank,
         }
     }
 
@@ -173,7 +186,7 @@ impl NodeBuilder {
     /// Prepares the identity and credentials that the node needs for handshakes.
     async fn local(
         &mut self,
-        runtime: &tokio::runtime::Handle,
+        runtime: &Runtime,
         id: NodeId,
         clusters: Vec<String>,
         address: String,
@@ -216,11 +229,10 @@ impl NodeBuilder {
     }
 
     /// Opens the listener. Returns it with the address that other nodes dial.
-    fn bind(&self, runtime: &tokio::runtime::Handle) -> Result<(TcpListener, String), StartError> {
+    fn bind(&self, runtime: &Runtime) -> Result<(Listener, String), StartError> {
         let failed = |error| StartError::Listen { address: self.listen, error };
-        let listener = std::net::TcpListener::bind(self.listen).map_err(failed)?;
-        // Tokio requires a listener from `std` to be non-blocking.
-        listener.set_nonblocking(true).map_err(failed)?;
+        let _entered = runtime.enter();
+        let listener = tombolo_platform::current().listen(self.listen).map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
         let address = match &self.advertise {
             Some(address) => {
@@ -230,9 +242,7 @@ impl NodeBuilder {
             None if bound.ip().is_unspecified() => return Err(StartError::Unspecified(bound)),
             None => bound.to_string(),
         };
-        // `from_std` registers the listener with the runtime of the current context.
-        let _entered = runtime.enter();
-        Ok((TcpListener::from_std(listener).map_err(failed)?, address))
+        Ok((listener, address))
     }
 }
 
@@ -249,55 +259,10 @@ fn next_process(
     (predecessor, NodeId { name, started: before.saturating_add(1).max(unix_micros()) })
 }
 
-fn search(engine: &Arc<Engine>) -> Arc<Search> {
-    let Local { id, address, clusters, .. } = &engine.local;
-    let listener = Arc::clone(engine);
-    Arc::new(Search {
-        state: Arc::clone(&engine.discovery),
-        me: Registration {
-            name: id.name.clone(),
-            address: address.clone(),
-            clusters: clusters.clone(),
-        },
-        tasks: Arc::clone(&engine.tasks),
-        runtime: engine.runtime.clone(),
-        running: engine.running.clone(),
-        report: Box::new(move |event| listener.handle(event)),
-    })
-}
-
 fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Departure>>) {
     let engine = node.engine();
-    for hook in all {
-        let events = engine.events.all(engine.running.clone());
-        engine.runtime.spawn(run_hook(events, hook, Arc::clone(&engine.tasks)));
-    }
+    all.into_iter().for_each(|hook| engine.callbacks().spawn_hook(engine.life(), hook));
     down.into_iter().for_each(|hook| node.call_when_down(hook));
-}
-
-fn spawn_tasks(engine: &Arc<Engine>, listener: TcpListener, orders: Orders, pulse: Pulse) {
-    let mesh = Arc::clone(&engine.mesh);
-    let port = accept::Port::new(engine, listener);
-    engine.spawn(accept::run(Arc::clone(engine), port));
-    engine.spawn(async move { mesh.run_flusher().await });
-    engine.spawn(driver::run_swim_timers(Arc::clone(engine), orders.timers));
-    engine.spawn(dial::run(Arc::clone(engine), orders.addresses));
-    engine.spawn(driver::run_ticker(Arc::clone(engine), pulse));
-    engine.spawn(driver::run_syncs(Arc::clone(engine)));
-    engine.spawn(driver::run_upkeep(Arc::clone(engine)));
-    engine.spawn(Arc::clone(&engine.topics).run());
-    engine.spawn(cleaning::run(Arc::clone(engine)));
-    engine.spawn(memory::run(Arc::clone(engine)));
-    engine.spawn(memory::report_uses(Arc::clone(engine)));
-    engine.spawn(memory::compact(Arc::clone(engine)));
-    #[cfg(feature = "tls")]
-    if let Some(certificate) = engine.local.certificate.clone() {
-        let running = engine.running.clone();
-        let mesh = Arc::clone(&engine.mesh);
-        // Only a handshake checks a certificate. So the peers must link again, if they still can.
-        let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
-        engine.spawn(async move { certificate.follow(running, relink).await });
-    }
 }
 
 /// Reads the level that the previous process left.
@@ -308,7 +273,7 @@ fn kept_level(dir: &Path) -> Result<u16, StartError> {
 
 /// Runs slow work of the start on a thread that may block.
 async fn blocking<R: Send + 'static>(
-    runtime: &tokio::runtime::Handle,
+    runtime: &Runtime,
     work: impl FnOnce() -> R + Send + 'static,
 ) -> Result<R, StartError> {
     runtime.spawn_blocking(work).await.map_err(|error| StartError::Thread(io::Error::other(error)))
@@ -324,20 +289,6 @@ fn open_snapshots(
     let found = keeper.check(clusters)?;
     strict::check(&dir)?;
     Ok((Arc::new(keeper), found))
-}
-
-/// Starts a thread with its own runtime. The thread ends when the sender is used or dropped.
-fn own_thread() -> io::Result<(tokio::runtime::Handle, oneshot::Sender<()>)> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let handle = runtime.handle().clone();
-    let (stop, stopped) = oneshot::channel();
-    std::thread::Builder::new().name("tombolo-tide".to_owned()).spawn(move || {
-        // Dropping the sender stops the runtime, just as sending does.
-        let _ = runtime.block_on(stopped);
-        // Without a limit, a hook that blocks would keep the thread alive.
-        runtime.shutdown_timeout(Duration::from_millis(100));
-    })?;
-    Ok((handle, stop))
 }
 
 fn check_name(name: &str) -> Result<(), StartError> {
@@ -365,8 +316,20 @@ fn distinct<T: PartialEq>(what: &'static str, values: Vec<T>) -> Result<Vec<T>, 
 fn default_name(address: &str) -> String {
     // A hardened service does not see `/proc/sys`.
     let files = ["/proc/sys/kernel/hostname", "/etc/hostname"];
-    let name = files.iter().find_map(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+    let name = files.iter().find_map(|file| disk::read_to_string(file).ok()).unwrap_or_default();
     let name = name.trim();
     let host = if name.is_empty() { "node" } else { name };
     format!("{host}-{}", address.rsplit(':').next().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Node, StopReason};
+
+    #[tokio::test]
+    async fn a_node_stops_if_a_task_that_it_needs_panics() {
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+        node.engine().spawn_vital(async { panic!("a broken invariant") });
+        assert_eq!(node.stopped().await, StopReason::Panicked);
+    }
 }

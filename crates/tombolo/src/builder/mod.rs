@@ -471,9 +471,7 @@ impl NodeBuilder {
     /// ```
     #[must_use]
     pub fn on_node_down(mut self, hook: impl AsyncFn(Departure) + Send + 'static) -> Self {
-        let call = move |down: &Departure| {
-            tokio::runtime::Handle::current().block_on(hook(down.clone()));
-        };
+        let call = move |down: &Departure| tombolo_platform::task::block_on(hook(down.clone()));
         let name = format!("on_node_down hook {}", self.down_hooks.len() + 1);
         self.down_hooks.push(Hook { name, call: Box::new(call) });
         self

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::sync::broadcast;
 use tokio_util::sync::{CancellationToken, ReusableBoxFuture};
+use tombolo_platform::task;
 use tombolo_status::ClockOffset;
 
 /// Number of events that a listener may be behind before it misses the oldest.
@@ -230,7 +231,7 @@ impl<E: Send + 'static> Hook<E> {
     pub(crate) async fn run(self, event: E, tasks: &Arc<Tasks>) -> Option<Hook<E>> {
         let tasks = Arc::clone(tasks);
         // Hooks need not be `Sync`, so the hook itself moves to the blocking thread and back.
-        let call = tokio::task::spawn_blocking(move || {
+        let call = task::spawn_blocking(move || {
             // `Tasks::call` has already reported a panic.
             let _ = tasks.call(&self.name, None, || (self.call)(&event));
             self

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::time::Duration;
-use tombolo_data::{AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Order};
+use tombolo_data::{AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Order, Transaction};
 
 handle! {
     /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
@@ -81,9 +81,8 @@ impl<T: DeserializeOwned> List<T> {
         T: EncodesAs<B> + Serialize,
         B: Serialize + ?Sized,
     {
-        self.place.raw.barrier(self.place.timeout).await?;
-        let elements =
-            self.place.raw.look(|at| at.members(&self.place.key, CollectionType::List))?;
+        let read = |at: &mut Transaction<'_>| at.members(&self.place.key, CollectionType::List);
+        let elements = self.place.raw.look_latest(self.place.timeout, read).await??;
         let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::value))?;
         let remove = self.place.op(Edit::RemoveElement(bytes));
         let result = self.place.apply(Order::Leader, &[remove]).await?;

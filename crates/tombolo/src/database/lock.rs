@@ -4,13 +4,13 @@ use super::place::Place;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
-use crate::timer::{sleep, timeout_at};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_platform::timer::{sleep, timeout_at};
 
 /// Shortest and longest pause between two attempts to get a lock.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
@@ -71,7 +71,7 @@ impl Lock {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
         let lease = lease.clamp(LEASES.0, LEASES.1);
         let engine = self.place.raw.engine();
-        let token = format!("{} {}", engine.me, GUARDS.fetch_add(1, Ordering::Relaxed));
+        let token = format!("{} {}", engine.me(), GUARDS.fetch_add(1, Ordering::Relaxed));
         let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
         let (renewed, until) = watch::channel(Instant::now() + lease);
         let mut guard =
@@ -85,7 +85,7 @@ impl Lock {
             return Ok(None);
         }
         guard.fencing_token = acked.receipt.filter(|_| raw.is_strict()).map(|it| it.sequence());
-        guard.renewing = Some(engine.runtime.spawn(holder.renew(lease, renewed)).abort_handle());
+        guard.renewing = Some(engine.runtime().spawn(holder.renew(lease, renewed)).abort_handle());
         Ok(Some(guard).filter(LockGuard::is_held))
     }
 
@@ -222,7 +222,7 @@ impl Drop for LockGuard {
     fn drop(&mut self) {
         self.renewing.iter().for_each(AbortHandle::abort);
         if let Some(holder) = self.holder.take() {
-            let runtime = holder.place.raw.engine().runtime.clone();
+            let runtime = holder.place.raw.engine().runtime().clone();
             // If the release fails, the lease ends by itself.
             runtime.spawn(async move { holder.edit(Edit::Delete).await });
         }

@@ -5,7 +5,6 @@ use crate::model::coding::KeyForm;
 use crate::model::error::{ReadError, WriteError};
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
-use crate::timer::{sleep, timeout};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use tokio::time::Instant;
 use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Expect, Expiry, Member, Members, Order, Text,
 };
+use tombolo_platform::timer::{sleep, timeout};
 
 /// Pause between two attempts of a wait that finds no majority.
 const PAUSE: Duration = Duration::from_millis(50);

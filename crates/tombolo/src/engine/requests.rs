@@ -13,37 +13,32 @@ use tombolo_data::Call;
 /// Milliseconds for which the withdrawal of a request waits for a leader.
 const WITHDRAWAL_WAITS: u32 = 5_000;
 
-/// Guard of a request without an answer. If its caller goes away, this node neither executes nor
-/// repeats the request. Another leader is told to drop it, but may have begun it by then.
-struct UnderWay<'a> {
-    engine: &'a Arc<Engine>,
-    table: TableId,
-    id: RequestId,
-}
-
-impl Drop for UnderWay<'_> {
-    fn drop(&mut self) {
-        self.engine.callers.leave(self.id);
-        self.engine.node.lock_for(None).give_up(self.table, self.id);
-        self.engine.spawn(Arc::clone(self.engine).withdraw(self.table, self.id));
-    }
-}
-
 impl Engine {
+    /// Gives up a request whose caller has gone away: this node neither executes nor repeats it.
+    /// Another leader is told to drop it, but may have begun it by then.
+    fn give_up(self: &Arc<Self>, table: TableId, id: RequestId) {
+        self.driver.lock_for(None).give_up(table, id);
+        self.spawn(Arc::clone(self).withdraw(table, id));
+    }
+
     /// Tells the leader to drop a request that may wait there. Nobody waits for the reply.
     async fn withdraw(self: Arc<Self>, table: TableId, id: RequestId) {
         let Some(table) = self.table(table) else { return };
         table.congestion().eased().await;
-        let mut node = self.node.lock_for(Some(&table));
+        let mut node = self.driver.lock_for(Some(&table));
         // A request outlasts a broken link. But it may wait behind others, and those behind the one
         // to drop.
         let call = Call::withdrawal(id.number);
-        let mut effects = node.send_aside(table.id, Arc::clone(&call));
-        let asking =
-            Asking { call, copies: Some(1), timeout: WITHDRAWAL_WAITS, after: table.written() };
-        effects.extend(node.request(steady(), table.id, asking).1);
+        let mut effects = node.send_aside(table.id(), Arc::clone(&call));
+        let asking = Asking {
+            call,
+            copies: Some(1),
+            timeout: WITHDRAWAL_WAITS,
+            after: table.acks().written(),
+        };
+        effects.extend(node.request(steady(), table.id(), asking).1);
         self.carry_out(&node, effects);
-        self.mesh.schedule_flush();
+        self.mesh().schedule_flush();
     }
 
     /// Has the leader of `table` execute an operation. When this returns, this node has the write
@@ -66,36 +61,29 @@ impl Engine {
             Ack::Count(count) => Some(u32::try_from(count).unwrap_or(u32::MAX)),
         };
         let timeout = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let asking = Asking { call, copies, timeout, after: table.written() };
-        let (id, answer, crowd) = {
-            // A request that waited for its table with the turn would hold up those of all others.
-            let _turn = loop {
-                table.congestion().eased().await;
-                let turn = self.asking.lock().await;
-                if !table.congestion().is_there() {
-                    break turn;
-                }
-            };
-            let mut node = self.node.lock_for(Some(table));
-            let (id, effects) = node.request(steady(), table.id, asking);
-            let Some((answer, crowd)) = self.callers.join(id) else {
-                node.give_up(table.id, id);
+        let asking = Asking { call, copies, timeout, after: table.acks().written() };
+        let callers = self.sequencer.callers();
+        let (id, caller) = {
+            let _turn = self.driver.turn(table).await;
+            let mut node = self.driver.lock_for(Some(table));
+            let (id, effects) = node.request(steady(), table.id(), asking);
+            let Some(caller) = callers.join(id) else {
+                node.give_up(table.id(), id);
                 return (Reply::Again, None);
             };
             self.carry_out(&node, effects);
-            (id, answer, crowd)
+            (id, caller)
         };
-        self.mesh.batching.note(crowd);
+        self.mesh().batching().note(caller.crowd);
         // Flush at once only if no other request would share the flush.
-        if crowd == 1 {
-            self.mesh.flush();
+        if caller.crowd == 1 {
+            self.mesh().flush();
         }
-        let under_way = UnderWay { engine: self, table: table.id, id };
+        let answer = callers.wait(caller, || self.give_up(table.id(), id)).await;
         // Without an answer the node has ended.
-        let Ok((reply, asked)) = answer.await else { return (Reply::Uncertain, None) };
-        std::mem::forget(under_way);
+        let Some((reply, asked)) = answer else { return (Reply::Uncertain, None) };
         let name = asked.filter(|_| reply == Reply::Uncertain).and_then(|asked| {
-            self.node.lock().members().find(asked).map(|known| known.member.id.name.clone())
+            self.driver.lock().members().find(asked).map(|known| known.member.id.name.clone())
         });
         (reply, name)
     }

@@ -3,8 +3,8 @@
 //! On an idle node, waking the thread costs more than the work itself. So idle rounds are rare, and
 //! those of all tasks are aligned.
 
-use std::sync::OnceLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Waits for the next round of a task. While there is `work`, a round comes every `period`, and
 /// otherwise every `rest`.
@@ -18,12 +18,10 @@ pub(crate) async fn next(period: Duration, rest: Duration, work: impl Future<Out
     }
 }
 
-/// Waits until the time since the first call is the next multiple of `period`.
+/// Waits until the steady time is the next multiple of `period`.
 async fn multiple_of(period: Duration) {
-    static START: OnceLock<Instant> = OnceLock::new();
-    let start = *START.get_or_init(Instant::now);
-    let periods = start.elapsed().as_millis() / period.as_millis() + 1;
-    tokio::time::sleep_until((start + period * periods as u32).into()).await;
+    let begun = tombolo_platform::current().steady().as_nanos() % period.as_nanos();
+    tokio::time::sleep(period - Duration::from_nanos(begun as u64)).await;
 }
 
 /// Longest turn of a background task.

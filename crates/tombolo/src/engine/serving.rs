@@ -4,7 +4,7 @@ use crate::engine::Engine;
 use crate::model::receipt::{Ack, AckTimeout, Receipt};
 use crate::shared::SharedTable;
 use crate::shared::acknowledged::acknowledged;
-use crate::shared::unanswered::Carried;
+use crate::shared::parts::unanswered::Carried;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -23,27 +23,27 @@ impl Engine {
     ) {
         let Request { id, attempt, copies, patience, .. } = *request;
         let (receipt, told, lost) = match served {
-            Served::Reply(reply) => return self.reply(table.id, asker, (id, attempt), reply),
+            Served::Reply(reply) => return self.reply(table.id(), asker, (id, attempt), reply),
             Served::Stale => return,
             Served::Done { dot, told, lost } => {
-                let fragment = table.fragment;
+                let fragment = table.fragment();
                 (Receipt { origin: dot.origin, fragment, seq: dot.seq }, told, lost)
             }
         };
-        self.mesh.schedule_flush();
+        self.mesh().schedule_flush();
         let until = Instant::now() + Duration::from_millis(patience.into());
         let carried = Carried { asker, id, attempt, receipt, told, lost, until };
         let (ack, carried) = match copies {
             Some(0 | 1) => return self.answer(table, &[carried], &[], &[]),
             Some(copies) => (Ack::Count(copies as usize), carried),
-            None if receipt.origin != table.me => (Ack::All, carried),
+            None if receipt.origin != table.me() => (Ack::All, carried),
             // Requests that wait for every peer share one task, because one acknowledgement covers
             // many. All others get a task of their own.
-            None => match table.unanswered.push(carried) {
+            None => match table.acks().unanswered().push(carried) {
                 Ok(crowd) => {
-                    self.mesh.batching.note(crowd);
+                    self.mesh().batching().note(crowd);
                     if crowd == 1 {
-                        self.runtime.spawn(Arc::clone(self).answer_all(Arc::clone(table)));
+                        self.life.runtime().spawn(Arc::clone(self).answer_all(Arc::clone(table)));
                     }
                     return;
                 }
@@ -52,7 +52,7 @@ impl Engine {
         };
         let engine = Arc::clone(self);
         let table = Arc::clone(table);
-        self.runtime.spawn(async move {
+        self.life.runtime().spawn(async move {
             let (by, missing) = wait(&table, receipt, ack, until).await;
             engine.answer(&table, &[carried], &by, &missing);
         });
@@ -60,12 +60,12 @@ impl Engine {
 
     /// Answers the requests to a table as their writes are acknowledged. Ends when none is left.
     async fn answer_all(self: Arc<Self>, table: Arc<SharedTable>) {
-        while let Some((receipt, until)) = table.unanswered.first() {
+        while let Some((receipt, until)) = table.acks().unanswered().first() {
             let (by, missing) = wait(&table, receipt, Ack::All, until).await;
             // After a timeout only the first request is due, and sequence number 0 matches no
             // other.
-            let reach = if missing.is_empty() { table.acked() } else { 0 };
-            let (served, were_all) = table.unanswered.take(reach);
+            let reach = if missing.is_empty() { table.acks().acked() } else { 0 };
+            let (served, were_all) = table.acks().unanswered().take(reach);
             // A peer for which no writer waits may have the first write, and not the last.
             let last = served.last().filter(|_| served.len() > 1);
             let by = last.map_or(by, |last| table.acked_by(last.receipt));
@@ -88,17 +88,17 @@ impl Engine {
         for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
             // The list names the nodes other than the asker.
             let origin = some[0].id.origin;
-            let link = self.mesh.link(origin);
+            let link = self.mesh().link(origin);
             let peers =
                 by.iter().filter(|name| link.as_ref().is_none_or(|l| l.peer.name != **name));
-            let leader = (origin != table.me).then_some(&self.me.name);
+            let leader = (origin != table.me()).then_some(&self.me().name);
             let by: Arc<[String]> = peers.chain(leader).cloned().collect();
             for &Carried { asker, id, attempt, receipt, ref told, lost, .. } in some {
                 let dot = Some(receipt.dot());
                 let told = told.clone();
                 let by = Arc::clone(&by);
                 let done = Done { dot, read: None, told, lost, by, missing: missing.to_vec() };
-                self.reply(table.id, asker, (id, attempt), Reply::Done(done));
+                self.reply(table.id(), asker, (id, attempt), Reply::Done(done));
             }
         }
     }
@@ -110,18 +110,18 @@ impl Engine {
         (id, attempt): (RequestId, u32),
         reply: Reply,
     ) {
-        let Some(link) = self.mesh.link(asker) else {
+        let Some(link) = self.mesh().link(asker) else {
             // The node machine has the caller, or the way to an asker without a link. Use another
             // task, because this thread may hold the node's lock.
             let engine = Arc::clone(self);
             let event = Event::Answered { table, id, attempt, reply };
-            self.runtime.spawn(async move { engine.handle(event) });
+            self.life.runtime().spawn(async move { engine.handle(event) });
             return;
         };
         link.send(&Message::Atomic { table, body: AtomicMessage::Reply { id, attempt, reply } });
         // Replies come in groups, because one acknowledgement covers many writes: they share a
         // flush.
-        self.mesh.schedule_flush();
+        self.mesh().schedule_flush();
     }
 }
 

@@ -15,8 +15,15 @@ const LEAST_FOR_CLIENTS: usize = 8 << 20;
 /// Bytes that removals may borrow however low the limit is, if the process may have them.
 const LEAST_FOR_LOANS: usize = 512 << 20;
 
+/// Returns the bytes of the records of this process.
+#[inline]
+fn records() -> usize {
+    tombolo_platform::current().own_records(allocated_records())
+}
+
 /// The state of an [`Account`](super::Account).
 pub(super) struct Entry {
+    number: u64,
     pub(super) bytes: AtomicUsize,
     /// Bytes that are not allocated yet.
     promised: AtomicUsize,
@@ -46,8 +53,10 @@ pub(crate) struct Memory {
     gaps: AtomicUsize,
     /// Number of records that were evicted.
     evicted: AtomicU64,
-    /// All accounts, by their addresses.
-    accounts: Mutex<HashMap<usize, Arc<Entry>>>,
+    /// All accounts, by their numbers.
+    accounts: Mutex<HashMap<u64, Arc<Entry>>>,
+    /// Number of accounts that were ever opened.
+    opened: AtomicU64,
     /// Sum of the bytes of all accounts, the promised ones included.
     claimed: AtomicUsize,
     /// Held by an account between its look at the room and its claim.
@@ -97,7 +106,7 @@ impl Memory {
     /// measurement, because every write calls this and measuring is slow.
     #[inline]
     pub(crate) fn used(&self) -> u64 {
-        allocated_records() as u64 + self.rest.load(Relaxed)
+        records() as u64 + self.rest.load(Relaxed)
     }
 
     /// Returns the shortage of memory. Every write asks for it.
@@ -185,7 +194,7 @@ impl Memory {
         let reserved = self.reserved_for_clients();
         // The system counts gaps too. A few are normal, and the default limit leaves room for them.
         let gaps = self.gaps.load(Relaxed).saturating_sub(reserved / 2);
-        let others = allocated_records() + allocated_elsewhere().saturating_sub(self.held()) + gaps;
+        let others = records() + allocated_elsewhere().saturating_sub(self.held()) + gaps;
         (self.limit.load(Relaxed) as usize).saturating_sub(others).saturating_add(reserved)
     }
 
@@ -200,15 +209,21 @@ impl Memory {
     }
 
     pub(super) fn enter(&self, on_close: Option<Box<dyn Fn() + Send + Sync>>) -> Arc<Entry> {
-        let entry =
-            Entry { bytes: 0.into(), promised: 0.into(), is_closed: false.into(), on_close };
+        let number = self.opened.fetch_add(1, Relaxed);
+        let entry = Entry {
+            number,
+            bytes: 0.into(),
+            promised: 0.into(),
+            is_closed: false.into(),
+            on_close,
+        };
         let entry = Arc::new(entry);
-        self.accounts.lock().insert(Arc::as_ptr(&entry).addr(), Arc::clone(&entry));
+        self.accounts.lock().insert(number, Arc::clone(&entry));
         entry
     }
 
     pub(super) fn leave(&self, entry: &Arc<Entry>) {
-        self.accounts.lock().remove(&Arc::as_ptr(entry).addr());
+        self.accounts.lock().remove(&entry.number);
         self.change(entry, 0, 0);
         self.closing.fetch_sub(entry.is_closed.load(Relaxed).into(), Relaxed);
     }

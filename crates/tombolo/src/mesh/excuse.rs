@@ -1,10 +1,10 @@
 //! Time in which late answers are expected, because a node is busy.
 
 use crate::clock::{millis, steady};
-use crate::timer::sleep_until;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
+use tombolo_platform::timer::sleep_until;
 
 /// Longest time for which a node counts as busy with one step, and by which a timeout is extended.
 /// A node that needs longer may hang, and is treated as frozen.

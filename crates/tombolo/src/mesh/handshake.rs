@@ -17,10 +17,10 @@ use super::noise::{self, Cipher, Exchange, Forged};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tombolo_core::{Member, Millis, NodeId};
 use tombolo_wire::hello::{
     self, Handshake, Hello, Identity, Lane, Proof, Refusal, Role, Secret, Welcome,

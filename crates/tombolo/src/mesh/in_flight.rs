@@ -8,7 +8,8 @@
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Initial and smallest size of the window, in bytes.
 const LEAST: u64 = 128 * 1024;

@@ -7,9 +7,10 @@ use crate::mesh::security::Sealer;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::time::{Duration, Instant};
-use tokio::net::tcp::OwnedWriteHalf;
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
+use tombolo_platform::net::Stream;
 
 /// Largest number of bytes of ops that wait for a peer, besides [`Queue::allowance`]. If there are
 /// more, all are dropped, and a sync makes up for them (rule 13).
@@ -30,7 +31,7 @@ const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 /// Writers append to the queue under a short lock and never touch the socket. A flush swaps the
 /// queue with the outgoing buffer, and writes as much as the socket takes.
 pub(crate) struct Lane {
-    stream: OwnedWriteHalf,
+    stream: Stream,
     queue: Mutex<Queue>,
     out: Mutex<Out>,
     /// Wakes the lane's own task when the socket took only a part of the buffer.
@@ -151,7 +152,7 @@ pub(crate) enum Flushed {
 
 impl Lane {
     /// Creates the lane of a connection, which encrypts if there is a `sealer`.
-    pub(crate) fn new(stream: OwnedWriteHalf, sealer: Option<Sealer>) -> Lane {
+    pub(crate) fn new(stream: Stream, sealer: Option<Sealer>) -> Lane {
         let sealing = sealer.map(|sealer| Sealing { sealer, bytes: Vec::new(), written: 0 });
         Lane {
             stream,
@@ -362,14 +363,14 @@ impl Lane {
     /// Sets the time after which the system gives up the connection if the peer takes nothing.
     pub(crate) fn set_timeout(&self, timeout: Option<Duration>) {
         // An error means that the connection is closed already.
-        let _ = socket2::SockRef::from(self.stream.as_ref()).set_tcp_user_timeout(timeout);
+        let _ = self.stream.set_timeout(timeout);
     }
 
     /// Closes the connection in both directions, even if other owners still hold the lane. Bytes
     /// that the socket has taken are still sent.
     pub(crate) fn shut(&self) {
         // An error means that the connection is closed already.
-        let _ = socket2::SockRef::from(self.stream.as_ref()).shutdown(std::net::Shutdown::Both);
+        let _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 
     /// Waits until a flush has been cut short and the socket takes more. Returns false once the
@@ -391,7 +392,7 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (peer, _) = listener.accept().await.unwrap();
         stream.writable().await.unwrap();
-        (Lane::new(stream.into_split().1, None), peer)
+        (Lane::new(stream.into(), None), peer)
     }
 
     #[tokio::test]

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Incarnation, Message, NodeId};
+use tombolo_platform::net::Stream;
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
 const MUCH: u64 = 128 * 1024;
@@ -86,7 +86,7 @@ pub(crate) struct Connections {
 }
 
 /// The end of a connection that is read from, with its decryption if the link has one.
-pub(crate) type ReadingEnd = (OwnedReadHalf, Option<Opener>);
+pub(crate) type ReadingEnd = (Stream, Option<Opener>);
 
 /// Counters and times of a link.
 #[derive(Default)]
@@ -449,9 +449,8 @@ impl Link {
 }
 
 fn ends((stream, cipher): Connection) -> (ReadingEnd, Lane) {
-    let (reading, writing) = stream.into_split();
     let (sealer, opener) = cipher.unzip();
-    ((reading, opener), Lane::new(writing, sealer))
+    ((stream.clone(), opener), Lane::new(stream, sealer))
 }
 
 #[cfg(test)]

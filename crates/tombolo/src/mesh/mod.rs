@@ -14,21 +14,20 @@ pub(crate) mod security;
 mod slowest;
 pub(crate) mod throttle;
 
-use crate::timer;
 use arc_swap::ArcSwap;
 use batching::Batching;
 use excuse::Excuse;
 use lane::Flushed;
 use link::Link;
 use packets::Packet;
-use socket2::TcpKeepalive;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tombolo_core::{Incarnation, Millis};
+use tombolo_platform::net::{Keepalive, Stream};
+use tombolo_platform::timer;
 use tombolo_wire::Ops;
 
 /// Longest time for which a writer with `Ack::Local` is held up.
@@ -37,15 +36,13 @@ const PACE: Duration = Duration::from_millis(5);
 /// Sets the socket options of a link. Small packets are sent at once. The system gives up a
 /// connection after `silence` without an acknowledgement, also an idle one. An option that the
 /// system refuses only costs speed.
-pub(crate) fn tune(stream: &TcpStream, silence: Duration) {
-    let socket = socket2::SockRef::from(stream);
+pub(crate) fn tune(stream: &Stream, silence: Duration) {
     // The probes begin before `silence` is over. Otherwise one lost probe would end the connection.
-    let interval = (silence / 5).max(Duration::from_secs(1));
-    let idle = silence.saturating_sub(2 * interval).max(interval);
-    let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
-    let _ = socket.set_tcp_nodelay(true);
-    let _ = socket.set_tcp_keepalive(&keepalive);
-    let _ = socket.set_tcp_user_timeout(Some(silence));
+    let every = (silence / 5).max(Duration::from_secs(1));
+    let after = silence.saturating_sub(2 * every).max(every);
+    // The number of probes is the default of Linux. It counts only while the timeout is lifted.
+    let _ = stream.tune(Keepalive { after, every, probes: 9 });
+    let _ = stream.set_timeout(Some(silence));
 }
 
 /// Finishes the packet of `ops`, and queues it on each of `links`. With `as_batch`, the peers show
@@ -66,11 +63,11 @@ pub(crate) struct Mesh {
     scheduled: AtomicBool,
     wake: Notify,
     /// The writers and requests that wait for the peers.
-    pub(crate) batching: Batching,
+    batching: Batching,
     /// Wakes the task that drives syncs: a queue has room again, or a link may resume.
-    pub(crate) room: Notify,
+    room: Notify,
     /// Wakes writers that were too fast for every peer.
-    pub(crate) drained: Notify,
+    drained: Notify,
     /// Holds while this node or a linked peer is busy.
     excuse: Excuse,
     /// Time by the steady clock after which the process counts as stalled; 0 before the first beat
@@ -84,6 +81,22 @@ pub(crate) struct Mesh {
 }
 
 impl Mesh {
+    /// Returns the count of the waiting writers and requests, which decides when to flush.
+    #[inline]
+    pub(crate) fn batching(&self) -> &Batching {
+        &self.batching
+    }
+
+    /// Wakes the task that drives syncs, because a link may take more.
+    pub(crate) fn note_room(&self) {
+        self.room.notify_one();
+    }
+
+    /// Waits until a link may take more. Only one task may wait.
+    pub(crate) async fn room_noted(&self) {
+        self.room.notified().await;
+    }
+
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
     }

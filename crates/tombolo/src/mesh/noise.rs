@@ -7,6 +7,11 @@
 //! Bytes travel in records, `u16 length | ciphertext`. Both sides count the records, and use the
 //! count as the nonce. So a record that was changed, left out, repeated or moved cannot be opened.
 
+use snow::params::{CipherChoice, DHChoice, HashChoice};
+#[cfg(feature = "tls")]
+use snow::resolvers::RingResolver;
+use snow::resolvers::{CryptoResolver, DefaultResolver, FallbackResolver};
+use snow::types::{Dh, Hash, Random};
 use snow::{Builder, HandshakeState, StatelessTransportState};
 use std::sync::Arc;
 use tombolo_wire::hello::{AcceptorKey, DialerKey};
@@ -87,7 +92,42 @@ pub(crate) fn answer(theirs: &DialerKey) -> Result<(Cipher, AcceptorKey), Forged
 }
 
 fn builder() -> Builder<'static> {
-    Builder::new(PATTERN.parse().expect("the pattern is valid"))
+    #[cfg(feature = "tls")]
+    let code = FallbackResolver::new(Box::new(RingResolver), Box::new(DefaultResolver));
+    #[cfg(not(feature = "tls"))]
+    let code = DefaultResolver;
+    let resolver = FallbackResolver::new(Box::new(OfPlatform), Box::new(code));
+    Builder::with_resolver(PATTERN.parse().expect("the pattern is valid"), Box::new(resolver))
+}
+
+/// Gives Noise the randomness of the platform, and nothing else.
+struct OfPlatform;
+
+impl Random for OfPlatform {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), snow::Error> {
+        for word in bytes.chunks_mut(size_of::<u64>()) {
+            word.copy_from_slice(&tombolo_platform::random().to_le_bytes()[..word.len()]);
+        }
+        Ok(())
+    }
+}
+
+impl CryptoResolver for OfPlatform {
+    fn resolve_rng(&self) -> Option<Box<dyn Random>> {
+        Some(Box::new(OfPlatform))
+    }
+
+    fn resolve_dh(&self, _: &DHChoice) -> Option<Box<dyn Dh>> {
+        None
+    }
+
+    fn resolve_hash(&self, _: &HashChoice) -> Option<Box<dyn Hash>> {
+        None
+    }
+
+    fn resolve_cipher(&self, _: &CipherChoice) -> Option<Box<dyn snow::types::Cipher>> {
+        None
+    }
 }
 
 impl Cipher {
@@ -187,7 +227,7 @@ mod tests {
     /// With the feature `tls`, [`builder`] uses `ring`. A default build has only code in Rust.
     #[test]
     fn a_default_build_links_with_one_that_has_ring() {
-        let in_rust = Box::new(snow::resolvers::DefaultResolver);
+        let in_rust = Box::new(DefaultResolver);
         let in_rust = Builder::with_resolver(PATTERN.parse().unwrap(), in_rust);
         let mut state = in_rust.build_initiator().unwrap();
         let mut key = DialerKey::default();

@@ -17,9 +17,10 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tombolo_core::Millis;
+use tombolo_platform::task;
 
 /// Interval of the pings after a stall.
 const ASKS_EVERY: Duration = Duration::from_millis(10);
@@ -28,19 +29,19 @@ const ASKS_EVERY: Duration = Duration::from_millis(10);
 pub(crate) struct Pulse {
     /// Time of the last [`Pulse::note_round`], by the steady clock.
     round: Arc<AtomicU64>,
-    _alive: mpsc::Sender<Infallible>,
+    _alive: oneshot::Sender<Infallible>,
 }
 
 impl Pulse {
     /// Starts the thread.
     pub(crate) fn start(mesh: Arc<Mesh>, detector: Detector) -> io::Result<Pulse> {
         let round = Arc::new(AtomicU64::new(steady().0));
-        let (alive, ended) = mpsc::channel();
+        let (alive, mut ended) = oneshot::channel();
         mesh.awake_until.store(steady().plus(millis(detector.longest_stall())).0, Relaxed);
         let pulse = Pulse { round: Arc::clone(&round), _alive: alive };
-        std::thread::Builder::new().name("tombolo-pulse".to_owned()).spawn(move || {
+        task::spawn_thread("tombolo-pulse", move || {
             let mut peers = BTreeSet::new();
-            while ended.recv_timeout(detector.beat()) == Err(RecvTimeoutError::Timeout) {
+            while task::block_for(detector.beat(), &mut ended).is_none() {
                 let stalled = Duration::from_millis(steady().since(Millis(round.load(Relaxed))));
                 beat(&mesh, &detector, stalled);
                 // A node that was busy for too long has told its peers nothing, like a frozen one.
@@ -82,7 +83,7 @@ fn hear_from(mesh: &Mesh, detector: &Detector, mut peers: BTreeSet<String>) {
             link.ask_fresh();
             mesh.flush_data(&link);
         }
-        std::thread::sleep(ASKS_EVERY);
+        task::sleep(ASKS_EVERY);
         ends = steady();
         let has_answered = |link: Arc<Link>| link.counters.fresh.load(Relaxed) >= woken.0;
         peers.retain(|name| !mesh.named(name).is_some_and(has_answered));
@@ -122,14 +123,14 @@ mod tests {
         };
         let a = node("a").start().await.unwrap();
         let b = node("b").join([a.status().address]).start().await.unwrap();
-        until("they are linked", || a.engine().mesh.named("b").is_some()).await;
-        let mesh = &a.engine().mesh;
+        until("they are linked", || a.engine().mesh().named("b").is_some()).await;
+        let mesh = a.engine().mesh();
         for stalled in [Duration::ZERO, LONGEST] {
-            beat(mesh, &a.engine().detector, stalled);
+            beat(mesh, a.engine().links().detector(), stalled);
             assert!(!mesh.excuse.holds(), "after {stalled:?}");
         }
-        beat(mesh, &a.engine().detector, rarely);
-        until("the peer knows", || b.engine().mesh.excuse.holds()).await;
+        beat(mesh, a.engine().links().detector(), rarely);
+        until("the peer knows", || b.engine().mesh().excuse.holds()).await;
         let deadline = tokio::time::Instant::now();
         let wait = |deadline, limit| tokio::time::timeout(limit, mesh.overdue(deadline));
         assert!(wait(deadline, Duration::from_millis(100)).await.is_err(), "the wait goes on");

@@ -10,9 +10,9 @@
 
 use super::handshake::{self, HandshakeError, Local, Peer, TIME_LIMIT};
 use super::noise::{self, Cipher, Forged};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tombolo_core::Member;
+use tombolo_platform::net::Stream;
 use tombolo_status::CertificateStatus;
 use tombolo_wire::hello::{Hello, Lane, Refusal};
 
@@ -21,7 +21,7 @@ use tombolo_wire::hello::{Hello, Lane, Refusal};
 const FIRST_BYTE_OF_TLS: u8 = 0x16;
 
 /// A connection after its handshake, with both directions of its encryption if it has one.
-pub(crate) type Connection = (TcpStream, Option<(Sealer, Opener)>);
+pub(crate) type Connection = (Stream, Option<(Sealer, Opener)>);
 
 /// The encrypting direction of a connection.
 pub(crate) enum Sealer {
@@ -77,7 +77,7 @@ impl Opener {
 
 /// Makes a lane of a connection that this node opened; see [`handshake::dial`].
 pub(crate) async fn dial(
-    mut stream: TcpStream,
+    mut stream: Stream,
     local: &Local,
     lane: Lane,
     link: u64,
@@ -99,15 +99,13 @@ pub(crate) async fn dial(
 
 /// Makes a lane of a connection that another node opened; see [`handshake::accept`].
 pub(crate) async fn accept(
-    mut stream: TcpStream,
+    mut stream: Stream,
     local: &Local,
     admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
 ) -> Result<(Connection, Peer), HandshakeError> {
     // The first byte tells which handshake it is. Peeking leaves it for that handshake to read.
-    let mut first = [0];
-    let peeked = timeout(TIME_LIMIT, stream.peek(&mut first)).await;
-    peeked.map_err(|_| HandshakeError::Timeout)??;
-    let is_tls = first == [FIRST_BYTE_OF_TLS];
+    let first = timeout(TIME_LIMIT, stream.peek()).await.map_err(|_| HandshakeError::Timeout)??;
+    let is_tls = first == Some(FIRST_BYTE_OF_TLS);
     #[cfg(feature = "tls")]
     if let Some(tls) = local.certificate.as_ref().filter(|_| is_tls) {
         let accepting = timeout(TIME_LIMIT, tls.accept(stream)).await;
@@ -144,7 +142,7 @@ fn no_certificate() -> HandshakeError {
     HandshakeError::Tls(why.to_owned())
 }
 
-fn by_secret(stream: TcpStream, mut peer: Peer) -> (Connection, Peer) {
+fn by_secret(stream: Stream, mut peer: Peer) -> (Connection, Peer) {
     let cipher = peer.cipher.take();
     let both =
         cipher.map(|Cipher { sealer, opener }| (Sealer::Noise(sealer), Opener::Noise(opener)));
@@ -152,7 +150,7 @@ fn by_secret(stream: TcpStream, mut peer: Peer) -> (Connection, Peer) {
 }
 
 #[cfg(feature = "tls")]
-fn by_certificate(stream: tokio_rustls::TlsStream<TcpStream>, peer: Peer) -> (Connection, Peer) {
+fn by_certificate(stream: tokio_rustls::TlsStream<Stream>, peer: Peer) -> (Connection, Peer) {
     let (stream, sealer, opener) = tombolo_tls::split(stream);
     ((stream, Some((Sealer::Tls(sealer), Opener::Tls(opener)))), peer)
 }

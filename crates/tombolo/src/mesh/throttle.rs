@@ -1,7 +1,8 @@
 //! Limit on the bandwidth of syncs.
 
 use parking_lot::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Time for which unused bandwidth adds up. Short pauses are made up for, long ones are not.
 const BURST: Duration = Duration::from_millis(100);

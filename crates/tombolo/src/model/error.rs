@@ -215,6 +215,9 @@ pub enum StopReason {
         /// Memory limit of this node, in bytes.
         limit: u64,
     },
+    /// A task that the node cannot do without has panicked. That is a bug of Tombolo.
+    #[error("an internal check has failed: start the node again, and report the panic in its log")]
+    Panicked,
     /// [`Node::leave`](crate::Node::leave) was called.
     #[error("the node left the cluster")]
     Left,

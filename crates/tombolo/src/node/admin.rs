@@ -33,7 +33,7 @@ impl<'n> Admin<'n> {
         }
         let database = table.filter(|table| table.takes_collections());
         let has_collections =
-            database.is_some_and(|table| !table.shared.records.collections().is_empty());
+            database.is_some_and(|table| !table.shared.records().collections().is_empty());
         if has_collections && !declaration.takes_collections() {
             return Err(AdminError::Collections(name.to_owned()));
         }
@@ -43,7 +43,7 @@ impl<'n> Admin<'n> {
     /// Tells the node how many bytes the system grants to its process. Long calls that remove data
     /// may then borrow what the memory limit leaves of them. By default nothing is borrowed.
     pub fn set_granted_memory(self, bytes: u64) {
-        self.node.engine().memory.set_granted(bytes);
+        self.node.engine().tables().memory().set_granted(bytes);
     }
 
     /// Makes this node lead its tables before every node that has not called this, whatever their
@@ -58,7 +58,7 @@ impl<'n> Admin<'n> {
     /// need not exist yet. Without this, a table that is created after the node has joined does not
     /// count. Call it before a health check can ask.
     pub fn require_table(self, name: &str) {
-        self.node.engine().registry.required.lock().insert(name.to_owned());
+        self.node.engine().tables().require(name);
     }
 
     /// Drops a table with all its records, on every node. A node that is down drops it when it
@@ -98,7 +98,7 @@ impl<'n> Admin<'n> {
             for part in raw.parts() {
                 let keys = part.peek(|machine| machine.keys_with_siblings());
                 if let Some(key) =
-                    keys.iter().find(|it| part.records.conflict(it, part.now()).is_some())
+                    keys.iter().find(|it| part.records().conflict(it, part.now()).is_some())
                 {
                     return Err(AdminError::Siblings(raw.key_text(key)));
                 }
@@ -129,7 +129,8 @@ impl<'n> Admin<'n> {
     /// [`AdminError::Cluster`]: a member in this node's status, even one that is down, has not
     /// announced the new version, or this node has not joined, or cannot write.
     pub fn finish_upgrade(self) -> Result<u16, AdminError> {
-        self.node.engine().finish_upgrade().map_err(AdminError::Cluster)
+        let engine = self.node.engine();
+        engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)
     }
 
     /// Recovers the strict tables after a majority of their voters is lost for good. This node
@@ -152,8 +153,8 @@ impl<'n> Admin<'n> {
     /// with a majority of the expected nodes since. It may have lost its disk, and then does not
     /// know that a name belongs to a strict table.
     pub fn is_blank(self) -> bool {
-        self.node.engine().check_blank();
-        self.node.engine().is_blank.load(std::sync::atomic::Ordering::Relaxed)
+        let engine = self.node.engine();
+        engine.membership().check_blank(engine.driver(), engine.links())
     }
 
     /// Writes the snapshot of a table to the data directory now, if the node has one, and the table
@@ -169,7 +170,9 @@ impl<'n> Admin<'n> {
     pub async fn save(self, table: &str) -> std::io::Result<()> {
         let Some(keeper) = &self.node.snapshots else { return Ok(()) };
         let table = table.to_owned();
-        keeper.save_if(self.node.engine(), CatchingUp::Save, move |found| found.name == table).await
+        keeper
+            .save_if(self.node.engine(), CatchingUp::Save, move |found| found.name() == table)
+            .await
     }
 
     /// Starts or ends a drill in which every table is held apart from islands that return, whatever
@@ -198,14 +201,14 @@ impl<'n> Admin<'n> {
     /// Returns the latencies of applying remote writes, from their arrival until local readers see
     /// them. Writes that arrived together are counted once.
     pub fn apply_latencies(self) -> &'n Latencies {
-        &self.node.engine().applied
+        self.node.engine().links().applied()
     }
 
     /// Allows links again with all members that [`Admin::cut`] has cut off. Dials the lost
     /// members, whatever [`reconnect`](crate::NodeBuilder::reconnect) says.
     pub fn heal(self) {
         let engine = self.node.engine();
-        engine.gate.heal();
+        engine.admission().gate().heal();
         let Ok(()) = engine.command(|node, now| Ok::<_, Infallible>(node.reconnect(now)));
     }
 }

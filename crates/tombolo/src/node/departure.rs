@@ -4,11 +4,11 @@ use super::Node;
 use crate::callback::events::Hook;
 use crate::callback::guard::Guard;
 use crate::engine::Engine;
-use crate::engine::presence::{LOOK, Presence};
-use crate::timer::sleep;
+use crate::engine::parts::membership::presence::{self, LOOK, Presence};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tombolo_core::NodeId;
+use tombolo_platform::timer::sleep;
 
 /// Number of looks for which a process that was never up here may still turn out to be.
 const GRACE: usize = 3;
@@ -56,7 +56,7 @@ impl Node {
     pub(crate) fn call_when_down(&self, mut hook: Hook<Departure>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.lend(None), ..self.clone() };
-        let mut witnessed = engine.events.departures(engine.running.clone());
+        let mut witnessed = engine.callbacks().departures(engine.life());
         let mut missed = Missed::new(&engine);
         self.engine().spawn(async move {
             loop {
@@ -69,7 +69,8 @@ impl Node {
                     missed.note_told(&guard.node);
                     let name = guard.node.name.clone();
                     let guarded = Node { handle: node.handle.lend(Some(guard)), ..node.clone() };
-                    let called = hook.run(Departure { name, guarded }, &engine.tasks).await;
+                    let called =
+                        hook.run(Departure { name, guarded }, engine.callbacks().tasks()).await;
                     let Some(called) = called else { return };
                     hook = called;
                 }
@@ -88,7 +89,7 @@ struct Missed {
 
 impl Missed {
     fn new(engine: &Engine) -> Missed {
-        let saved = engine.presence(&engine.node.lock()).into_keys();
+        let saved = presence::of(&engine.driver().lock(), engine.me()).into_keys();
         Missed { waiting: saved.map(|id| (id, 0)).collect(), told: BTreeSet::new() }
     }
 
@@ -99,9 +100,9 @@ impl Missed {
 
     /// Returns a guard for each process that is due.
     fn look(&mut self, engine: &Engine) -> Vec<Arc<Guard>> {
-        let machine = engine.node.lock();
-        let mut presence = engine.presence(&machine);
-        let predecessor = machine.members().predecessor().max(engine.predecessor.as_ref());
+        let machine = engine.driver().lock();
+        let mut presence = presence::of(&machine, engine.me());
+        let predecessor = machine.members().predecessor().max(engine.life().predecessor());
         presence.extend(predecessor.map(|id| (id.clone(), Presence::Ended)));
         self.told.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.told.contains(id)) {
@@ -110,9 +111,10 @@ impl Missed {
         self.waiting.retain(|id, _| presence.get(id) != Some(&Presence::Up));
         self.waiting.values_mut().for_each(|looks| *looks += 1);
         // A guard spares the records that arrive after it was made.
-        let is_filled = || engine.registry.all().iter().all(|table| table.is_writable());
+        let is_filled = || engine.tables().all().iter().all(|table| table.is_writable());
         let is_due = |looks: usize| looks >= PATIENCE || looks >= GRACE && is_filled();
         let due = self.waiting.iter().filter(|(_, looks)| is_due(**looks));
-        due.map(|(id, _)| Arc::new(engine.guard(&machine, id))).collect()
+        due.map(|(id, _)| Arc::new(presence::guard(&machine, engine.tables(), engine.me(), id)))
+            .collect()
     }
 }

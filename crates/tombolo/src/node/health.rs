@@ -1,19 +1,18 @@
 //! Members, pings, and waiting until the node is ready.
 
 use crate::clock::steady;
-use crate::engine::freshness;
 use crate::mesh::link::Link;
 use crate::model::receipt::Ack;
 use crate::node::Node;
 use crate::report::readiness;
 use crate::shared::acknowledged::{self};
-use crate::timer;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::MemberState;
+use tombolo_platform::timer;
 use tombolo_status::{Freshness, NodeDown};
 
 /// Interval at which the waiting methods test their condition.
@@ -44,7 +43,12 @@ pub struct NotReady {
 impl Node {
     /// Returns upper bounds on the age of this node's copies of all tables. The oldest copy counts.
     pub fn freshness(&self) -> Freshness {
-        freshness::watched(self.engine(), freshness::synced(self.engine()).iter())
+        let engine = self.engine();
+        engine.membership().watch_freshness(
+            engine.driver(),
+            engine.links(),
+            &engine.tables().synced(),
+        )
     }
 
     /// Returns the names of all members that have not said goodbye, up or down, this node included.
@@ -62,7 +66,7 @@ impl Node {
     }
 
     pub(super) fn other_members(&self, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
-        let node = self.engine().node.lock();
+        let node = self.engine().driver().lock();
         let others = node.members().others().filter(|known| counts(known.state));
         others.map(|known| known.member.id.name.clone()).collect()
     }
@@ -70,13 +74,13 @@ impl Node {
     /// Returns the name of this node's leader: the lowest name among this node and those that it is
     /// linked with. In a network split, every island has its own leader.
     pub fn leader(&self) -> String {
-        self.engine().node.lock().leader_name().to_owned()
+        self.engine().driver().lock().leader_name().to_owned()
     }
 
     /// Returns the last 256 entries of the down history, oldest first. Each has the member's name,
     /// the time, the reason, and how long the member had been up.
     pub fn down_history(&self) -> Vec<NodeDown> {
-        self.engine().down_history.history()
+        self.engine().membership().downs().history()
     }
 
     /// Pings a linked node and returns the round-trip time.
@@ -93,7 +97,7 @@ impl Node {
     /// A dropped call changes nothing.
     pub async fn ping(&self, node: &str) -> Result<Duration, PingError> {
         let failed = || self.ping_error(vec![node.to_owned()]);
-        let link = self.engine().mesh.named(node).ok_or_else(failed)?;
+        let link = self.engine().mesh().named(node).ok_or_else(failed)?;
         let begun = Instant::now();
         let answer = link.ping_back();
         tokio::select! {
@@ -122,17 +126,17 @@ impl Node {
         let called = Instant::now();
         // Pings carry timestamps of the monotonic clock.
         let begun = steady().0;
-        let links = engine.mesh.links();
-        let tables = engine.registry.all();
+        let links = engine.mesh().links();
+        let tables = engine.tables().all();
         // Writes that other tasks make from now on must not prolong the wait.
-        let written: Vec<u64> = tables.iter().map(|table| table.written()).collect();
+        let written: Vec<u64> = tables.iter().map(|table| table.acks().written()).collect();
         let mut missing = BTreeSet::new();
         // Ping all peers before waiting for any, so that the round trips overlap.
         for link in links.iter() {
             link.ask_fresh();
         }
         // Flush now, because there may be no later write to flush the pings.
-        engine.mesh.flush();
+        engine.mesh().flush();
         for link in links.iter() {
             let left = timeout.saturating_sub(called.elapsed());
             let answered = timer::timeout(left, answered(link, begun)).await;
@@ -148,14 +152,14 @@ impl Node {
             let acked = acknowledged::acknowledged(table, receipt, Ack::All, left).await;
             missing.extend(acked.err().into_iter().flat_map(|late| late.missing));
         }
-        if missing.is_empty() && !engine.running.is_cancelled() {
+        if missing.is_empty() && !engine.life().has_ended() {
             return Ok(());
         }
         Err(self.ping_error(missing.into_iter().collect()))
     }
 
     fn ping_error(&self, missing: Vec<String>) -> PingError {
-        let links = self.engine().mesh.links();
+        let links = self.engine().mesh().links();
         PingError { missing, linked: links.iter().map(|link| link.peer.name.clone()).collect() }
     }
 
@@ -191,9 +195,9 @@ impl Node {
     /// the last. If the missing writes are out of reach, it is listed until they arrive, or until
     /// every member that may have them has ended or is forgotten.
     pub fn catching_up(&self) -> Vec<String> {
-        let tables = self.engine().registry.all().into_iter();
+        let tables = self.engine().tables().all().into_iter();
         let late = tables.filter(|table| table.peek(|machine| machine.is_catching_up()));
-        let names: BTreeSet<String> = late.map(|table| table.name.clone()).collect();
+        let names: BTreeSet<String> = late.map(|table| table.name().to_owned()).collect();
         names.into_iter().collect()
     }
 
@@ -231,7 +235,7 @@ impl Node {
             if missing.is_empty() {
                 return Ok(());
             }
-            if self.engine().running.is_cancelled() {
+            if self.engine().life().has_ended() {
                 return Err(NotReady { missing: vec!["the node has stopped".to_owned()] });
             }
             if begun.elapsed() >= timeout {

@@ -3,9 +3,9 @@
 use super::{Node, only_copy};
 use crate::model::error::StopReason;
 use crate::table::taking::is_putting_back;
-use crate::timer;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use tombolo_platform::timer;
 
 /// Time that a leaving node spends at most on handing over writes that no other node has.
 const HAND_OVER: Duration = Duration::from_secs(15);
@@ -37,7 +37,7 @@ impl Node {
         if self.handle.left.set(left.clone()).is_ok() {
             let done = left.drop_guard();
             let node = self.clone();
-            self.engine().runtime.spawn(async move {
+            self.engine().runtime().spawn(async move {
                 node.depart().await;
                 drop((node, done));
             });
@@ -49,7 +49,7 @@ impl Node {
 
     async fn depart(&self) {
         let engine = self.engine();
-        if engine.running.is_cancelled() {
+        if engine.life().has_ended() {
             return;
         }
         self.handle.strays.abandon_takers();
@@ -61,20 +61,20 @@ impl Node {
         self.hand_over().await;
         // Messages have travelled meanwhile. A supervisor does not wait for ever for the snapshot.
         let left = HAND_OVER.saturating_sub(begun.elapsed());
-        if self.flush_while(left, || engine.topics.is_delivering()).await {
+        if self.flush_while(left, || engine.links().topics().is_delivering()).await {
             tracing::warn!("this node leaves before its published messages have arrived");
         }
-        let linked = engine.mesh.links();
+        let linked = engine.mesh().links();
         engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
         // A request that this node took along would be uncertain.
-        self.flush_while(CATCH_UP, || !engine.node.lock().is_released()).await;
+        self.flush_while(CATCH_UP, || !engine.driver().lock().is_released()).await;
         if self.snapshots.is_none() {
             only_copy::report(engine, linked.iter().map(|link| &link.peer));
         }
         engine.stop(StopReason::Left);
         // The runtime that owns the port may be blocked.
-        let _ = timer::timeout(CATCH_UP, engine.port_freed.cancelled()).await;
+        let _ = timer::timeout(CATCH_UP, engine.life().port_freed()).await;
         if let Some(snapshots) = &self.snapshots {
             let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
@@ -84,12 +84,12 @@ impl Node {
     /// Waits, for a limited time, until the peers have all of this node's writes.
     async fn hand_over(&self) {
         let engine = self.engine();
-        let mut unshared = engine.node.lock().unshared();
+        let mut unshared = engine.driver().lock().unshared();
         let mut is_alone_with_writes = || {
-            engine.node.lock().drop_shared(&mut unshared);
+            engine.driver().lock().drop_shared(&mut unshared);
             !unshared.is_empty()
         };
-        let is_ahead = || engine.registry.all().iter().any(|table| table.is_ahead());
+        let is_ahead = || engine.tables().all().iter().any(|table| table.is_ahead());
         self.flush_while(CATCH_UP, || is_alone_with_writes() || is_ahead()).await;
         if !is_alone_with_writes() {
             return;
@@ -110,11 +110,11 @@ impl Node {
         let engine = self.engine();
         let begun = tokio::time::Instant::now();
         // A stopped node has no links left to flush.
-        while !engine.running.is_cancelled() && lasts() {
+        while !engine.life().has_ended() && lasts() {
             if begun.elapsed() >= limit {
                 return true;
             }
-            engine.mesh.flush();
+            engine.mesh().flush();
             timer::sleep(Duration::from_millis(5)).await;
         }
         false
@@ -127,11 +127,10 @@ impl Node {
     ///
     /// A dropped call changes nothing.
     pub async fn stopped(&self) -> StopReason {
-        let mut stopped = self.engine().stopped.subscribe();
-        let reason = stopped.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        let reason = self.engine().life().stopped().await;
         if let Some(left) = self.handle.left.get() {
             left.cancelled().await;
         }
-        reason.unwrap_or(StopReason::Left)
+        reason
     }
 }

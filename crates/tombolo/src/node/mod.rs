@@ -112,7 +112,7 @@ impl Node {
 
     /// The node's name.
     pub fn name(&self) -> &str {
-        &self.engine().me.name
+        &self.engine().me().name
     }
 
     /// Sets the procedure with this name, which [`RawTable::call`](crate::raw::RawTable::call) runs
@@ -162,7 +162,7 @@ impl Node {
         name: &str,
         procedure: impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync + 'static,
     ) {
-        self.engine().procedures.set(name, &(Arc::new(procedure) as _));
+        self.engine().procedures().set(name, &(Arc::new(procedure) as _));
     }
 
     /// Opens the table `name`. If the cluster does not have it, creates it on every node, as a
@@ -414,20 +414,20 @@ impl Node {
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> EventStream {
         let engine = self.engine();
-        engine.events.listen(engine.running.clone())
+        engine.callbacks().events(engine.life())
     }
 
     /// Returns the table `name` as a table of bytes; `None` if the node does not have it.
     pub fn raw_table(&self, name: &str) -> Option<RawTable> {
-        let shared = self.engine().registry.named(name)?;
+        let shared = self.engine().tables().named(name)?;
         Some(RawTable::new(shared, Arc::clone(&self.handle)))
     }
 
     /// Returns all tables of the node, sorted by name.
     pub fn raw_tables(&self) -> Vec<RawTable> {
-        let mut all = self.engine().registry.all();
-        all.retain(|shared| shared.fragment == 0);
-        all.sort_by(|one, other| one.name.cmp(&other.name));
+        let mut all = self.engine().tables().all();
+        all.retain(|shared| shared.fragment() == 0);
+        all.sort_by(|one, other| one.name().cmp(other.name()));
         let table = |shared| RawTable::new(shared, Arc::clone(&self.handle));
         all.into_iter().map(table).collect()
     }
@@ -440,18 +440,18 @@ impl Node {
     /// Sets this node's memory limit in bytes, as
     /// [`NodeBuilder::max_memory`](crate::NodeBuilder::max_memory) does. `None` removes the limit.
     pub fn set_max_memory(&self, bytes: Option<u64>) {
-        self.engine().memory.set_limit(bytes);
+        self.engine().tables().memory().set_limit(bytes);
     }
 
     /// Returns the memory in use and its limit. Much cheaper than [`Node::status`].
     pub fn memory(&self) -> MemoryStatus {
-        self.engine().memory_status()
+        self.engine().tables().memory_status()
     }
 
     /// Opens an account for the memory that a client of a server makes this node hold. `on_close`
     /// is called, by any thread, if the account is closed; it must make the client free its memory.
     pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
-        Account::open(&self.engine().memory, on_close)
+        Account::open(self.engine().tables().memory(), on_close)
     }
 }
 

@@ -7,10 +7,10 @@ use tombolo_core::NodeId;
 /// were `linked` before its goodbye.
 pub(super) fn report<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
-        let node = engine.node.lock();
+        let node = engine.driver().lock();
         node.members().named(&peer.name).is_some_and(|known| !known.member.left)
     };
-    let tables = engine.registry.all();
+    let tables = engine.tables().all();
     if linked.any(stays) || tables.iter().all(|table| table.peek(|it| it.is_empty())) {
         return;
     }

@@ -49,13 +49,13 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     let node = kept.join([source.status().address]).start().await.unwrap();
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     // The source stays linked and never sends the first write, so the table cannot catch up.
-    let dot = Dot { origin: source.engine().me.incarnation(), seq: 2 };
+    let dot = Dot { origin: source.engine().me().incarnation(), seq: 2 };
     let mark = Mark::default();
     let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
         table.parts()[0].with(|machine| machine.take_in(dot.origin, &op));
-        node.engine().handle(Event::Gap { from: dot.origin, table: table.parts()[0].id });
+        node.engine().handle(Event::Gap { from: dot.origin, table: table.parts()[0].id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(node.catching_up(), ["t"]);
@@ -78,7 +78,7 @@ async fn a_node_that_returns_after_its_subscriptions_were_forgotten_cuts_its_sub
     there.wait_for_members(2, patience).await.unwrap();
     let mut old = there.subscribe("news").await.unwrap();
     here.admin().cut("m").unwrap();
-    here.engine().topics.forget(std::time::Instant::now() + 10 * patience);
+    here.engine().links().topics().forget(tokio::time::Instant::now() + 10 * patience);
     assert_eq!(here.publish("news", "lost"), Ok(0));
     here.admin().heal();
     assert_eq!(tokio::time::timeout(patience, old.next()).await, Ok(None));

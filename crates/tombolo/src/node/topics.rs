@@ -37,18 +37,18 @@ impl Node {
         topic: impl AsRef<[u8]>,
         message: impl AsRef<[u8]>,
     ) -> Result<usize, PublishError> {
-        self.engine().topics.publish(topic.as_ref(), message.as_ref())
+        self.engine().links().topics().publish(topic.as_ref(), message.as_ref())
     }
 
     /// Publishes a message to the subscribers on this node only. Returns their number.
     pub fn publish_here(&self, topic: impl AsRef<[u8]>, message: impl AsRef<[u8]>) -> usize {
-        self.engine().topics.publish_here(topic.as_ref(), message.as_ref())
+        self.engine().links().topics().publish_here(topic.as_ref(), message.as_ref())
     }
 
     /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
     /// a caller of [`Node::publish_here`] that has left out messages.
     pub fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
-        self.engine().topics.interrupt(prefix.as_ref());
+        self.engine().links().topics().interrupt(prefix.as_ref());
     }
 
     /// Subscribes to a topic, and waits until the subscription is [settled](Subscriber::settled).
@@ -70,34 +70,34 @@ impl Node {
     /// Returns a subscriber without topics. It is cut off when more than `limit` bytes of messages
     /// wait for it.
     pub fn subscriber(&self, limit: usize) -> Subscriber {
-        Subscriber::new(&self.engine().topics, limit)
+        Subscriber::new(self.engine().links().topics(), limit)
     }
 
     /// Returns the number of subscribers to a topic by its name, on all nodes in reach.
     pub fn subscribers(&self, topic: impl AsRef<[u8]>) -> usize {
-        self.engine().topics.subscribers(topic.as_ref())
+        self.engine().links().topics().subscribers(topic.as_ref())
     }
 
     /// Returns each topic that is subscribed to by name, on any node in reach, with its
     /// number of subscribers.
     pub fn topics(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(false)
+        self.engine().links().topics().census(false)
     }
 
     /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
     /// that are in reach only through others.
     pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census_of_linked(prefix.as_ref())
+        self.engine().links().topics().census_of_linked(prefix.as_ref())
     }
 
     /// Returns each pattern that is subscribed to, on any node in reach, with its number of
     /// subscribers.
     pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
-        self.engine().topics.census(true)
+        self.engine().links().topics().census(true)
     }
 
     /// Returns a new set of topics that stay within this process.
     pub fn local_topics(&self) -> LocalTopics {
-        LocalTopics::beside(&self.engine().topics)
+        LocalTopics::beside(self.engine().links().topics())
     }
 }

@@ -16,9 +16,9 @@ pub(crate) struct Summary {
 }
 
 pub(crate) fn of(engine: &Engine, members: &[MemberStatus], tables: &[TableStatus]) -> Summary {
-    let links = engine.mesh.links();
+    let links = engine.mesh().links();
     let linked: BTreeSet<&str> = links.iter().map(|link| link.peer.name.as_str()).collect();
-    let refused = engine.refused_tables.lock().clone();
+    let refused = engine.links().refused_tables();
     let mut summary = Summary::default();
     for member in members.iter().filter(|member| !member.is_self) {
         let name = &member.name;

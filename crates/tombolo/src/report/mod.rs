@@ -8,7 +8,8 @@ pub(crate) mod readiness;
 mod verdict;
 
 use crate::clock::{moment, steady, steady_moment};
-use crate::engine::{Engine, freshness, upgrade};
+use crate::engine::Engine;
+use crate::engine::parts::upgrade;
 use crate::mesh::link::Link;
 use crate::mesh::security;
 use crate::model::memory::remark;
@@ -47,7 +48,7 @@ pub(crate) fn of(
     let missing = readiness::missing(engine);
     // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, leader, rehearsing, joined) = {
-        let node = engine.node.lock();
+        let node = engine.driver().lock();
         let members = node.members();
         let all: Vec<Known> = [members.me()].into_iter().chain(members.others()).cloned().collect();
         let leader = node.leader_name().to_owned();
@@ -63,23 +64,23 @@ pub(crate) fn of(
         |view: &TableView| Some((view.fragment, table(engine, view, &names, &mut lags)?));
     let tables = fragments::grouped(table_views.iter().filter_map(&mut table).collect());
     let clocks = clocks(engine);
-
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
     let (verdict, mut verdict_line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
-    verdict_line += &(wrong_clocks(&clocks, &engine.me.name) + &remark(&engine.memory_status()));
+    let memory = engine.tables().memory_status();
+    verdict_line += &(wrong_clocks(&clocks, &engine.me().name) + &remark(&memory));
     verdict_line += verdict::of_strict(strict.as_ref());
     let Summary { available, unavailable, joined, peer_tables } =
         members::of(engine, &members, &tables);
     Status {
-        name: engine.me.name.clone(),
-        cluster: engine.local.cluster().to_owned(),
-        cluster_names: engine.local.clusters.clone(),
-        secrets: engine.local.secrets.len(),
+        name: engine.me().name.clone(),
+        cluster: engine.admission().local().cluster().to_owned(),
+        cluster_names: engine.admission().local().clusters.clone(),
+        secrets: engine.admission().local().secrets.len(),
         version: upgrade::RELEASE.to_owned(),
-        level: engine.level(),
-        started: started(&engine.me),
-        address: engine.local.address.clone(),
+        level: engine.upgrade().level(),
+        started: started(engine.me()),
+        address: engine.admission().local().address.clone(),
         now: steady_moment(),
         verdict,
         verdict_line,
@@ -89,8 +90,8 @@ pub(crate) fn of(
         discovery: discovery::of(engine, &members),
         members,
         tables,
-        refusals: engine.refusals.all(),
-        cuts: engine.gate.cuts(),
+        refusals: engine.admission().refusals(),
+        cuts: engine.admission().gate().cuts(),
         rehearsing,
         leader,
         clocks,
@@ -98,27 +99,31 @@ pub(crate) fn of(
         unavailable,
         joined,
         peer_tables,
-        freshness: freshness::of(engine, freshness::synced(engine).iter()),
+        freshness: freshness(engine),
         paths: paths::of(engine),
-        downs: engine.down_history.history(),
-        long_tasks: engine.tasks.long(),
-        faults: engine.tasks.faults(),
+        downs: engine.membership().downs().history(),
+        long_tasks: engine.callbacks().tasks().long(),
+        faults: engine.callbacks().tasks().faults(),
         strict,
         snapshots: snapshots.map(Keeper::status),
-        memory: engine.memory_status(),
-        certificates: security::certificates(&engine.local),
+        memory,
+        certificates: security::certificates(engine.admission().local()),
     }
+}
+
+fn freshness(engine: &Engine) -> tombolo_status::Freshness {
+    engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
 }
 
 /// Returns the verdict of a node on which a call hangs.
 fn stuck(engine: &Engine) -> Option<(Verdict, String)> {
-    let tables = engine.registry.all();
-    let (table, since) = tables.iter().find_map(|it| Some((&it.name, it.queue.hangs_since()?)))?;
-    let seconds = crate::clock::steady().since(since) / 1_000;
-    let me = &engine.me.name;
+    let hanging = engine.procedures().oldest_hanging()?;
+    let table = &hanging.table;
+    let seconds = crate::clock::steady().since(hanging.since) / 1_000;
+    let me = &engine.me().name;
     let line = format!(
-        "stuck: a call on table {table} has made no progress for {seconds} s, so {me} leads it \
-         only while no other node can; restart {me} if that lasts"
+        "stuck: a call on table {table} has made no progress for {seconds} s, and was given up; \
+         restart {me} if that lasts"
     );
     Some((Verdict::Stuck, line))
 }
@@ -129,13 +134,13 @@ fn started(process: &NodeId) -> SystemTime {
 }
 
 fn joining(engine: &Engine) -> (Verdict, String) {
-    let name = &engine.me.name;
+    let name = &engine.me().name;
     (Verdict::Joining, format!("joining: {name} serves nobody until it is in a cluster"))
 }
 
 /// The clocks of this node and the linked ones, this node's first.
 fn clocks(engine: &Engine) -> Vec<ClockStatus> {
-    let node = engine.node.lock();
+    let node = engine.driver().lock();
     let errors = node.clock_errors().into_iter();
     let clocks = errors.map(|(id, ahead)| ClockStatus {
         node: id.name,
@@ -164,7 +169,7 @@ fn links(
     views: &[LinkView],
     lags: &BTreeMap<Incarnation, u64>,
 ) -> Vec<LinkStatus> {
-    let links = engine.mesh.links();
+    let links = engine.mesh().links();
     let links = links.iter().map(|link| {
         // The core may not know of a connection yet that came up a moment ago.
         let since = views.iter().find(|view| view.peer == link.peer).map(|view| view.since);
@@ -198,7 +203,7 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
 }
 
 fn member(engine: &Engine, known: &Known, names: &Names) -> MemberStatus {
-    let release = engine.release_of(known.member.id.incarnation());
+    let release = engine.upgrade().release_of(known.member.id.incarnation());
     MemberStatus {
         name: known.member.id.name.clone(),
         address: known.member.address.clone(),
@@ -207,7 +212,7 @@ fn member(engine: &Engine, known: &Known, names: &Names) -> MemberStatus {
         since: moment(known.since),
         evidence: known.evidence,
         linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
-        is_self: known.member.id == engine.me,
+        is_self: known.member.id == *engine.me(),
         protocol_min: release.as_ref().map(|release| release.lowest),
         protocol_max: release.as_ref().map(|release| release.highest),
         release: release.map(|release| release.name),
@@ -224,11 +229,11 @@ fn table(
     let conflict = view.mismatches.first().map(|(peer, theirs)| {
         format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
     });
-    let syncs = shared.syncs.lock().values().cloned().collect();
+    let syncs = engine.tables().syncs(view.id);
     let held = view.held.iter().map(|held| held_status(held, names)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
-    let paused = shared.turnstile.status();
+    let paused = shared.access().turnstile().status();
     Some(shared.with(|table| {
         let written = table.last_written();
         for (peer, contact) in table.contacts() {

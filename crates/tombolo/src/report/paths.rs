@@ -9,9 +9,9 @@ const SLOW: u64 = 1_000;
 
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
 pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
-    let doubted = engine.node.lock().doubted_peers();
+    let doubted = engine.driver().lock().doubted_peers();
     let broken = doubted.into_iter().map(|(peer, breaks)| {
-        let cause = engine.down_history.cause(&peer).unwrap_or_default();
+        let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
         let problem = format!(
             "the link broke {breaks} times, the last time because: {cause}. No write waits for \
              {peer} until it has caught up"
@@ -19,7 +19,7 @@ pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
         PathStatus { peer, problem }
     });
     let mut paths: Vec<PathStatus> = broken.collect();
-    for link in engine.mesh.links().iter() {
+    for link in engine.mesh().links().iter() {
         let problem = slowness(link);
         paths.extend(problem.map(|problem| PathStatus { peer: link.peer.name.clone(), problem }));
     }

@@ -3,9 +3,10 @@
 use crate::engine::Engine;
 use crate::model::memory::mebibytes;
 use crate::report;
-use crate::timer;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tombolo_core::{TableId, Unready};
+use tombolo_platform::current;
+use tombolo_platform::timer;
 use tombolo_status::{ProgressStatus, Reach};
 
 /// Number of reasons that are listed. A node that joins may lack thousands of tables.
@@ -24,21 +25,23 @@ const LOOK: Duration = Duration::from_millis(250);
 /// Resolves with the reasons once the node can neither join a cluster nor begin one, and waiting
 /// has not helped.
 pub(crate) async fn shut_out(engine: &Engine) -> String {
-    let discovery = &engine.discovery;
-    let failing = discovery.begin_after.unwrap_or(FAILING).max(REFUSED);
+    let discovery = engine.discovery();
+    let failing = discovery.begin_after().unwrap_or(FAILING).max(REFUSED);
     let limit = |obstacle: &Unready| match obstacle {
         Unready::Address { address, .. } if discovery.is_refused_for_good(address) => Some(REFUSED),
         Unready::Address { met: true, .. } => Some(failing),
         Unready::Discovery => discovery.discovered().error.map(|_| failing),
         _ => None,
     };
-    let mut since = Instant::now();
+    let mut since = current().steady();
     loop {
         timer::sleep(LOOK).await;
-        let obstacles = engine.node.lock().obstacles(crate::clock::steady());
+        let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
         match obstacles.iter().filter_map(limit).min() {
-            None => since = Instant::now(),
-            Some(limit) if since.elapsed() >= limit => return missing(engine).join("; "),
+            None => since = current().steady(),
+            Some(limit) if current().steady() - since >= limit => {
+                return missing(engine).join("; ");
+            }
             Some(_) => {}
         }
     }
@@ -46,7 +49,7 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
 
 /// Lists the reasons why the node does not serve clients. Empty if it is ready.
 pub(crate) fn missing(engine: &Engine) -> Vec<String> {
-    let unready = engine.node.lock().unready(crate::clock::steady());
+    let unready = engine.driver().lock().unready(crate::clock::steady());
     let mut texts: Vec<String> = unready.iter().take(LISTED).map(|one| text(engine, one)).collect();
     if unready.len() > LISTED {
         texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
@@ -57,23 +60,21 @@ pub(crate) fn missing(engine: &Engine) -> Vec<String> {
 /// Lists the required tables that have not opened. The node machine does not count a table that is
 /// declared after the join, and the first nodes of a cluster join without any.
 fn required_tables(engine: &Engine) -> Vec<String> {
-    let mut required = engine.registry.required.lock();
-    required.retain(|name| !engine.registry.named(name).is_some_and(|table| table.is_writable()));
-    required.iter().map(|name| format!("table {name} is not open yet")).collect()
+    engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()
 }
 
 fn text(engine: &Engine, unready: &Unready) -> String {
-    let table = |id: &TableId| engine.table(*id).map_or_else(String::new, |t| t.name.clone());
+    let table = |id: &TableId| engine.tables().name_of(*id);
     match unready {
         Unready::NameTaken => {
-            format!("another living process has the name {}", engine.me.name)
+            format!("another living process has the name {}", engine.me().name)
         }
-        Unready::Discovery => match engine.discovery.discovered().error {
+        Unready::Discovery => match engine.discovery().discovered().error {
             Some(error) => format!("discovery has not named the other nodes yet: {error}"),
             None => "discovery has not named the other nodes yet".to_owned(),
         },
         Unready::Address { address, met } => {
-            let cause = match engine.discovery.reach(address) {
+            let cause = match engine.discovery().reach(address) {
                 Reach::Refused(cause) | Reach::NotTombolo(cause) | Reach::Nobody(cause) => cause,
                 _ => "being dialled".to_owned(),
             };
@@ -94,13 +95,12 @@ fn text(engine: &Engine, unready: &Unready) -> String {
         },
         Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
         Unready::Mismatch(id) => {
-            let views = engine.node.lock().views_of(&table(id));
+            let views = engine.driver().lock().views_of(&table(id));
             // All fragments have the same declaration.
             let view = views.first();
             let declared = view.and_then(|view| {
                 let (peer, theirs) = view.mismatches.first()?;
-                let peer =
-                    engine.mesh.link(*peer).map_or_else(String::new, |l| l.peer.name.clone());
+                let peer = engine.links().name_of(*peer);
                 Some(format!("{} here and {theirs} on {peer}", view.declaration))
             });
             let declared = declared.unwrap_or_default();
@@ -111,9 +111,9 @@ fn text(engine: &Engine, unready: &Unready) -> String {
 
 /// The progress of filling a table, all its fragments together.
 fn progress(engine: &Engine, name: &str) -> Option<ProgressStatus> {
-    let views = engine.node.lock().views_of(name);
+    let views = engine.driver().lock().views_of(name);
     let ids: Vec<TableId> = views.iter().map(|view| view.id).collect();
-    let fragments = engine.registry.tables(&ids);
+    let fragments = engine.tables().with_ids(&ids);
     let open =
         fragments.iter().filter_map(|table| table.with(|t| report::progress(t, |_| String::new())));
     open.reduce(report::fragments::both)
@@ -121,7 +121,7 @@ fn progress(engine: &Engine, name: &str) -> Option<ProgressStatus> {
 
 /// Warns if the records that are still to come will not fit into the memory.
 fn lack_of_memory(engine: &Engine, progress: &ProgressStatus) -> String {
-    match (engine.expected_memory(progress), engine.memory.limit()) {
+    match (engine.tables().expected_memory(progress), engine.tables().memory().limit()) {
         (Some(needed), Some(limit)) if needed > limit => format!(
             "; it needs about {}, and max-memory is {}: give this node more memory",
             mebibytes(needed),

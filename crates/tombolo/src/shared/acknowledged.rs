@@ -2,12 +2,12 @@
 
 use super::SharedTable;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
-use crate::timer::sleep;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
+use tombolo_platform::timer::sleep;
 
 /// Units of tokio's cooperative budget that a write with `Ack::Local` takes. A task has 128 of them
 /// in each turn.
@@ -28,8 +28,8 @@ pub(crate) async fn acknowledged(
         tokio::task::coop::consume_budget().await;
     }
     // The receipt of a strict table is given only once a majority has the write.
-    if ack == Ack::Local || table.is_strict {
-        table.mesh.pace().await;
+    if ack == Ack::Local || table.is_strict() {
+        table.mesh().pace().await;
         return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
     }
     if Acknowledged::new(table, receipt, ack, timeout).await {
@@ -42,7 +42,7 @@ pub(crate) async fn acknowledged(
         wanted: ack,
         by: names(by),
         missing: names(missing),
-        ended: table.mesh.has_ended(),
+        ended: table.mesh().has_ended(),
         receipt: Some(receipt),
     })
 }
@@ -70,7 +70,7 @@ impl<'a> Acknowledged<'a> {
     }
 
     fn set_timer(&mut self) {
-        let mesh = &self.table.mesh;
+        let mesh = self.table.mesh();
         let timeout = sleep(self.timeout);
         self.timer = Some(Box::pin(async move {
             timeout.await;
@@ -80,17 +80,17 @@ impl<'a> Acknowledged<'a> {
 
     fn outcome(&self) -> Option<bool> {
         let satisfied = self.is_satisfied();
-        (satisfied || self.table.mesh.has_ended()).then_some(satisfied)
+        (satisfied || self.table.mesh().has_ended()).then_some(satisfied)
     }
 
     fn is_ours(&self) -> bool {
-        self.receipt.origin == self.table.me
+        self.receipt.origin == self.table.me()
     }
 
     fn is_satisfied(&self) -> bool {
         match self.ack {
             Ack::Local => true,
-            Ack::All if self.is_ours() => self.table.acked() >= self.receipt.seq,
+            Ack::All if self.is_ours() => self.table.acks().acked() >= self.receipt.seq,
             Ack::All => self.table.all_have(self.receipt),
             Ack::Stable => self.table.is_stable(self.receipt),
             Ack::Count(count) => {
@@ -109,24 +109,13 @@ impl Future for Acknowledged<'_> {
         if let Some(outcome) = self.outcome() {
             return Poll::Ready(outcome);
         }
-        // `for_all` is released by the sequence numbers of this process. Any other condition is
-        // checked anew with every acknowledgement.
-        let waiters = if self.ack == Ack::All && self.is_ours() {
-            &self.table.for_all
-        } else {
-            &self.table.for_some
-        };
         if !std::mem::replace(&mut self.polled, true) {
             if self.timeout < SHORT {
                 self.set_timer();
             }
-            if self.is_ours()
-                && self.table.acked() + 1 >= self.receipt.seq
-                && !self.table.for_all.is_crowd()
-            {
-                // Flush at once, because this writer is alone. No earlier op of the table is in
-                // flight, and no other writer was released with this one to share the flush.
-                self.table.mesh.flush();
+            if self.is_ours() && self.table.acks.is_alone(self.receipt.seq) {
+                // No other writer would share the flush.
+                self.table.mesh().flush();
             }
         } else if self.timer.is_none() {
             // A second poll means that the wait is long, or that only some peers have acknowledged.
@@ -138,9 +127,11 @@ impl Future for Acknowledged<'_> {
         {
             return Poll::Ready(false);
         }
-        let crowd = waiters.register(self.receipt.seq, context.waker(), self.timer.is_some());
-        self.table.mesh.batching.note(crowd);
-        self.table.awaited.enter();
+        let is_for_all = self.ack == Ack::All && self.is_ours();
+        let is_timed = self.timer.is_some();
+        let crowd =
+            self.table.acks.register(self.receipt.seq, is_for_all, context.waker(), is_timed);
+        self.table.mesh().batching().note(crowd);
         // The acknowledgement may have come between the first check and the registration.
         self.outcome().map_or(Poll::Pending, Poll::Ready)
     }

@@ -1,7 +1,8 @@
 //! Captures of several tables at one moment, for backups and exports.
 
-use super::lock::BellGuard;
-use super::{Machine, SharedTable};
+use super::SharedTable;
+use super::parts::lock::BellGuard;
+use super::parts::machine::Machine;
 use crate::clock::now;
 use std::time::Duration;
 use tombolo_core::Millis;
@@ -34,19 +35,19 @@ pub(crate) fn capture_all<'t>(
             }
         }
     }
-    if let Some(at) = machines.iter().position(|machine| !machine.table.is_whole()) {
+    if let Some(at) = machines.iter().position(|machine| !machine.table().is_whole()) {
         return Err(tables[at]);
     }
     let begin = |(table, machine): (&&SharedTable, &mut BellGuard<'_, Machine>)| {
         let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
-        let clock = machine.table.last_stamp();
-        machine.table.store_mut().capture(grain, clock, room(table))
+        let clock = machine.table().last_stamp();
+        machine.table_mut().store_mut().capture(grain, clock, room(table))
     };
     Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))
 }
 
 /// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.
 fn room(table: &SharedTable) -> usize {
-    let spare = (table.memory.room() / 16).max(LEAST_ROOM);
+    let spare = (table.memory().room() / 16).max(LEAST_ROOM);
     (table.records.bytes() / 4).max(ROOM).min(spare)
 }

@@ -1,9 +1,10 @@
 //! Eviction across the tables of a node, and the uses of keys across the nodes.
 
-use super::{Machine, SharedTable};
+use super::SharedTable;
+use super::parts::machine::Machine;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 use tombolo_core::{Evict, TableId};
 use tombolo_data::{Neighbours, Records, Victim};
@@ -39,9 +40,9 @@ impl Caches {
 
 impl Neighbours for SharedTable {
     fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
-        let caches = self.caches.0.read();
-        for table in caches.values().filter_map(Weak::upgrade).filter(|it| it.id != self.id) {
-            see(table.id, table.rules().evict, &table.records);
+        let caches = self.common.caches.0.read();
+        for table in caches.values().filter_map(Weak::upgrade).filter(|it| it.id() != self.id()) {
+            see(table.id(), table.rules().evict, &table.records);
         }
     }
 }
@@ -49,18 +50,10 @@ impl Neighbours for SharedTable {
 impl SharedTable {
     /// Enters the table among the [`Caches`], or removes it, if its state has changed so.
     pub(super) fn note_if_cache(&self, machine: &mut Machine) {
-        let rules = machine.keyspace.rules();
-        // A joining node may be the only one that is short of memory, and a delete reaches every
-        // node.
-        let is_cache = rules.evict != Evict::NoEviction
-            && self.is_writable()
-            && if rules.is_ordered { machine.table.leads() } else { !machine.table.is_paused() };
-        if std::mem::replace(&mut machine.is_cache, is_cache) == is_cache {
-            return;
-        }
+        let Some(is_cache) = machine.note_if_cache(self.is_writable()) else { return };
         match is_cache {
-            true => self.caches.0.write().insert(self.id, Weak::clone(&self.itself)),
-            false => self.caches.0.write().remove(&self.id),
+            true => self.common.caches.0.write().insert(self.id(), Weak::clone(&self.itself)),
+            false => self.common.caches.0.write().remove(&self.id()),
         };
     }
 
@@ -68,9 +61,9 @@ impl SharedTable {
     /// any may become the leader. A peer whose lane is busy misses them.
     pub(crate) fn report_uses(&self) {
         let uses = self.records.take_uses();
-        let links: Vec<Arc<_>> = self.machine.lock().links.clone();
+        let links = self.machine.lock().peers().links().to_vec();
         for link in links.iter().filter(|link| !uses.is_empty() && link.topics.waiting() == 0) {
-            link.topics.push_message(|out| tombolo_wire::encode_used(out, self.id, &uses));
+            link.topics.push_message(|out| tombolo_wire::encode_used(out, self.id(), &uses));
             link.flush_topics();
         }
     }

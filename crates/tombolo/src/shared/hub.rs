@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use tombolo_core::KeyChange;
+use tombolo_platform::task::Runtime;
 
 /// Largest number of changes in an inbox, and of bytes of their keys and values.
 const BOX_CHANGES: usize = 1_024;
@@ -70,7 +71,7 @@ impl Hub {
         &self,
         table: &Arc<SharedTable>,
         span: &Span,
-        runtime: &tokio::runtime::Handle,
+        runtime: &Runtime,
     ) -> Arc<Inbox> {
         let head = table.watch();
         let inbox = Arc::new(Inbox::default());
@@ -153,7 +154,7 @@ async fn dispatch(table: Arc<SharedTable>) {
     loop {
         tokio::select! {
             () = table.changed() => {}
-            () = table.running.cancelled() => return,
+            () = table.access().running().cancelled() => return,
         }
         while table.hub.dispatch_some(&table) {
             tokio::task::yield_now().await;

@@ -21,8 +21,6 @@ pub(crate) struct Lists {
     pub(crate) used: List,
     /// Tables with writers that wait and may need a timer.
     pub(crate) awaited: List,
-    /// Tables with a long call, which may become overdue.
-    pub(crate) queued: List,
     /// Tables that a large transaction holds.
     pub(crate) holds: Holds,
 }

@@ -35,7 +35,7 @@ impl SharedTable {
         see: impl FnOnce(&[u8], EntryRef<'_>),
     ) {
         // The objects of a bag are never counters, whatever their keys look like.
-        if self.kind == Kind::Bag || self.records.collections().is_empty() {
+        if self.kind() == Kind::Bag || self.records.collections().is_empty() {
             return see(record, entry);
         }
         stored::fold(&self.records, record, entry, self.now(), see);

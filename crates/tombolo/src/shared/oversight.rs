@@ -1,16 +1,45 @@
 //! The overseer of a long transaction: it grants memory, and notes progress.
 
-use super::queue::Job;
 use crate::memory::{Account, Loan, Memory};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tombolo_data::{Meter, Overseer};
+use tombolo_platform::task;
 use tombolo_store::allocated_by_thread;
 
 /// Number of milliseconds for which a transaction waits until closed accounts are empty.
 const WAITS: usize = 200;
+
+/// The signs of life of a long job.
+#[derive(Default)]
+pub(crate) struct Progress {
+    /// True if the job has gone on since the last look.
+    has_news: AtomicBool,
+    /// True once the leader has given the job up. It changes only under the table's lock.
+    is_given_up: AtomicBool,
+}
+
+impl Progress {
+    /// Notes that the job makes progress. Returns false if it was given up.
+    pub(crate) fn goes_on(&self) -> bool {
+        self.has_news.store(true, Relaxed);
+        !self.is_given_up.load(Relaxed)
+    }
+
+    /// Returns true if the job has gone on since the last call.
+    pub(crate) fn take_news(&self) -> bool {
+        self.has_news.swap(false, Relaxed)
+    }
+
+    /// Gives the job up, unless it has news. Returns true if it did.
+    pub(super) fn give_up(&self) -> bool {
+        let is_idle = !self.has_news.load(Relaxed);
+        self.is_given_up.store(is_idle, Relaxed);
+        is_idle
+    }
+}
 
 /// Watches a transaction on the thread that runs it. It asks the allocator what the thread holds,
 /// so that nothing is left out: writes, replies, sorted copies, the memory of scripts.
@@ -22,7 +51,7 @@ struct Oversight {
     /// The most that the transaction has had or announced, in bytes.
     most: AtomicUsize,
     removals: Mutex<Removals>,
-    job: Option<Arc<Job>>,
+    progress: Option<Arc<Progress>>,
 }
 
 /// The part of a transaction's memory that serves to remove data, in bytes.
@@ -42,14 +71,14 @@ impl Removals {
 }
 
 /// Returns the meter for a long transaction that this thread is about to run.
-pub(crate) fn overseen(memory: &Arc<Memory>, job: Option<&Arc<Job>>) -> Meter {
+pub(crate) fn overseen(memory: &Arc<Memory>, progress: Option<&Arc<Progress>>) -> Meter {
     Meter::new(Some(Box::new(Oversight {
         memory: Arc::clone(memory),
         account: Account::open(memory, || ()),
         before: allocated_by_thread(),
         most: 0.into(),
         removals: Mutex::new(Removals { ended: 0, began_with: None, loan: Loan::new(memory, 0) }),
-        job: job.cloned(),
+        progress: progress.cloned(),
     })))
 }
 
@@ -99,9 +128,9 @@ impl Overseer for Oversight {
             if !self.memory.is_being_freed() {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(1));
+            task::sleep(Duration::from_millis(1));
         }
-        self.job.as_ref().is_none_or(|job| job.goes_on())
+        self.progress.as_ref().is_none_or(|progress| progress.goes_on())
     }
 
     fn room(&self) -> usize {

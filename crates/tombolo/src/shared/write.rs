@@ -1,24 +1,18 @@
 //! The write path of a table: the lock, the clock and the links around the rules of `tombolo-data`.
 
+use super::SharedTable;
 use super::fragment::Fragments;
-use super::oversight::overseen;
-use super::queue::Job;
-use super::{Machine, SharedTable};
+use super::oversight::{Progress, overseen};
+use super::parts::access::Route;
+use super::parts::machine::Machine;
 use crate::callback::guard::Guard;
 use crate::clock::{moment, now, now_and_nanos};
-use crate::mesh::link::Link;
-use crate::mesh::send_ops;
 use crate::model::error::WriteError;
-use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tombolo_core::{Millis, OpRef, Refused, Reply, Request, Served, TableId};
-use tombolo_data::{
-    Call, Draft, Order, Outbox, Pressure, Procedure, Records, Refusal, Start, Transaction,
-};
+use tombolo_core::{Millis, Refused, Reply, Request, Served};
+use tombolo_data::{Call, Draft, Order, Pressure, Procedure, Records, Refusal, Start, Transaction};
 use tombolo_store::ConcurrentStore;
-use tombolo_wire::Ops;
 
 /// Number of runs without the lock before a transaction takes it, so that a busy key cannot starve
 /// the transaction.
@@ -29,25 +23,13 @@ const LONG_RUNS: usize = 2;
 
 pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
-/// Encodes each op once, and queues it on every link.
-struct Links<'a> {
-    table: TableId,
-    links: &'a [Arc<Link>],
-    ops: &'a mut Ops,
-    last: Option<u64>,
-}
-
-impl Outbox for Links<'_> {
-    fn add(&mut self, op: &OpRef<'_>) {
-        if !self.links.is_empty() {
-            self.ops.add(self.table, op);
-        }
-    }
-
-    fn send(&mut self, seq: u64, is_batch: bool) {
-        send_ops(self.ops, is_batch, self.links);
-        self.last = Some(seq);
-    }
+/// The means to execute the call of a request.
+pub(crate) struct Execution<'a> {
+    pub(crate) call: &'a Call<'a>,
+    /// The procedure that the call names.
+    pub(crate) run: &'a Procedure<'a>,
+    /// Returns false once the request must have no effect, because nobody waits for it any more.
+    pub(crate) is_wanted: &'a dyn Fn() -> bool,
 }
 
 /// Number of writes beyond which a transaction holds its table for milliseconds.
@@ -60,7 +42,7 @@ impl SharedTable {
     /// Runs a step that locks the table for `writes` writes, of `bytes` bytes in all.
     pub(crate) fn hold<R>(&self, writes: usize, bytes: usize, step: impl FnOnce() -> R) -> R {
         let is_long = writes + bytes / BYTES_OF_WRITE > MANY_WRITES;
-        if is_long { self.holds.run(self.congestion(), step) } else { step() }
+        if is_long { self.common.lists.holds.run(self.congestion(), step) } else { step() }
     }
 
     /// Calls `step` under the table's lock. Every write of this node is made here.
@@ -78,10 +60,10 @@ impl SharedTable {
     ) -> R {
         let mut machine = self.machine.lock();
         let result = self.write_to(&mut machine, records, step);
-        let displaced = machine.keyspace.take_displaced();
+        let displaced = machine.keyspace().take_displaced();
         drop(machine);
         if !displaced.is_empty() {
-            self.caches.evict_displaced(displaced);
+            self.common.caches.evict_displaced(displaced);
         }
         result
     }
@@ -93,43 +75,39 @@ impl SharedTable {
         records: &'r dyn Records,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
-        let Machine { table, keyspace, links, outgoing, .. } = machine;
-        let mut outbox = Links { table: self.id, links, ops: outgoing, last: None };
+        let (table, keyspace, peers) = machine.writing();
         let pressure = self.pressure();
-        let room = self.memory.room();
+        let room = self.memory().room();
         let (now, steady) = now_and_nanos();
-        let now = if self.is_strict { self.now() } else { now };
-        let has_stalled = self.mesh.has_stalled(Millis(steady / 1_000_000));
+        let now = self.time.logged().unwrap_or(now);
+        let has_stalled = self.mesh().has_stalled(Millis(steady / 1_000_000));
         let result = step(&mut Writer {
             table,
             keyspace,
             records,
             neighbours: self,
-            outbox: &mut outbox,
+            outbox: peers,
             now,
             pressure,
             room,
             has_stalled,
         });
-        let Some(seq) = outbox.last else { return result };
-        self.memory.count_evictions(keyspace.take_evicted());
-        self.written.store(seq, Ordering::Release);
+        let Some(seq) = peers.take_last() else { return result };
+        self.memory().count_evictions(keyspace.take_evicted());
         // Without a peer to wait for, no acknowledgement will come, so the write counts as
         // acknowledged. After the end of the node the peers are missing only because the links were
         // closed.
-        let is_awaited = links.iter().any(|link| table.is_awaited(link.incarnation));
-        if !is_awaited && !self.mesh.has_ended() {
-            self.acked.store(seq, Ordering::Release);
-        }
-        self.mesh.schedule_flush();
+        let is_awaited = peers.links().iter().any(|link| table.is_awaited(link.incarnation));
+        self.acks.wrote(seq, !is_awaited && !self.mesh().has_ended());
+        self.mesh().schedule_flush();
         result
     }
 
     /// Returns the shortage of memory that this node's writes to the table meet.
     #[inline]
     pub(crate) fn pressure(&self) -> Pressure {
-        let is_exempt = self.writes_when_full.load(Ordering::Relaxed);
-        if is_exempt { Pressure::None } else { self.memory.pressure() }
+        let is_exempt = self.access.writes_when_full();
+        if is_exempt { Pressure::None } else { self.memory().pressure() }
     }
 
     /// Puts strings (`Some`) or deletes keys (`None`) in a table that is not ordered. Returns the
@@ -145,7 +123,7 @@ impl SharedTable {
             return self.put_guarded(guard, strings, expires);
         }
         self.write(|writer| {
-            if writer.keyspace.rules().is_ordered {
+            if writer.keyspace.rules().needs_leader(Order::Table) {
                 return Err(WriteError::Ordered);
             }
             Ok(writer.put(strings, expires)??)
@@ -160,7 +138,7 @@ impl SharedTable {
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
         expires: Option<Millis>,
     ) -> Result<Option<u64>, WriteError> {
-        if self.rules().is_ordered {
+        if self.rules().needs_leader(Order::Table) {
             return Err(WriteError::Ordered);
         }
         let write = |at: &mut Transaction<'_>| {
@@ -178,7 +156,7 @@ impl SharedTable {
     fn spare(&self, guard: Option<&Arc<Guard>>, transaction: &mut Transaction<'_>) {
         let Some(guard) = guard.cloned() else { return };
         let records = self.records.clone();
-        let table = self.id;
+        let table = self.id();
         transaction.spare(move |key| {
             records.siblings(key, now()).iter().any(|kept| guard.spares(table, &kept.entry()))
         });
@@ -198,17 +176,15 @@ impl SharedTable {
             run(transaction)
         };
         let rules = self.rules();
-        // A request that waits behind a long call must not be overtaken.
-        let is_leaders = order == Order::Leader || rules.is_ordered;
-        let is_busy = || is_leaders && self.queue.is_busy();
         // Asked without the lock first, which a large transaction may hold for seconds.
-        if is_leaders && !self.leads() && self.turnstile.is_free() || is_busy() {
+        if self.access.route(rules, order) == Route::Leader {
             return Err(WriteError::NotLeader.into());
         }
         let admit = |writer: &Writer<'_, '_>| {
-            let may_write = writer.may_write(order).map_err(WriteError::from);
-            let refusal = may_write.err().or(is_busy().then_some(WriteError::NotLeader));
-            refusal.map(|refusal| Err(refusal.into()))
+            let is_here = self.access.route(rules, order) == Route::Here;
+            let refusal =
+                writer.may_write(order).err().or((!is_here).then_some(Refusal::NotLeader));
+            refusal.map(|refusal| Err(WriteError::from(refusal).into()))
         };
         let pace = if rules.has_function { Pace::Asking } else { Pace::Short };
         self.run(pace, admit, run, |writer, draft, result| match result {
@@ -223,21 +199,12 @@ impl SharedTable {
         })
     }
 
-    /// Executes a request, if this node leads. `job` stands for it if it has waited in the queue.
-    pub(crate) fn serve(
-        &self,
-        request: &Request,
-        job: Option<&Job>,
-        call: &Call<'_>,
-        run: &Procedure<'_>,
-    ) -> Served {
+    /// Executes a request, if this node holds the leases.
+    pub(crate) fn serve(&self, request: &Request, execution: &Execution<'_>) -> Served {
+        let Execution { call, run, is_wanted } = *execution;
         // Checked under the lock, so that the request cannot take effect after a later write of a
         // caller that has given up.
-        let given_up = || {
-            let is_ours = request.id.origin == self.me;
-            let is_abandoned = job.is_some_and(|job| !job.goes_on());
-            (is_abandoned || is_ours && !self.callers.wait_for(request.id)).then_some(Served::Stale)
-        };
+        let given_up = || (!is_wanted()).then_some(Served::Stale);
         self.run(
             if call.is_long { Pace::Long } else { Pace::Short },
             |writer| given_up().or_else(|| writer.early_result(request, call)),
@@ -246,7 +213,7 @@ impl SharedTable {
                 Ok(answer) => {
                     let served = given_up().or_else(|| writer.answer(request, call, draft, answer));
                     // A long commit is progress too, and its job must not be given up after it.
-                    job.map(Job::goes_on);
+                    _ = call.is_long && is_wanted();
                     served
                 }
                 Err(Unfit::Strayed) => Some(Served::Reply(Reply::Refused(Refused::Fragments))),
@@ -257,11 +224,10 @@ impl SharedTable {
         )
     }
 
-    /// Gives up the running job if it has made no progress since `since`, so that it writes
-    /// nothing. Returns it, followed by the jobs that waited.
-    pub(crate) fn abandon_job(&self, since: Millis) -> VecDeque<Arc<Job>> {
-        let unless_committing = self.machine.try_lock_for(Duration::ZERO);
-        unless_committing.map(|_locked| self.queue.abandon(since)).unwrap_or_default()
+    /// Gives up a long job, so that it writes nothing. Returns false if it has made progress, or
+    /// may be in its commit.
+    pub(crate) fn give_up(&self, job: &Progress) -> bool {
+        self.machine.try_lock_for(Duration::ZERO).is_some_and(|_locked| job.give_up())
     }
 
     /// Runs a transaction whose writes the leader is to make.
@@ -270,7 +236,7 @@ impl SharedTable {
         guard: Option<&Arc<Guard>>,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Draft, Result<R, E>), WriteError> {
-        let part = Fragments::one(&self.records, self.fragment, self.spread_over);
+        let part = self.identity.confine(&self.records);
         let start = self.write(|writer| writer.start()).proposing();
         let mut transaction = Transaction::optimistic(part.records(), start);
         self.spare(guard, &mut transaction);
@@ -310,7 +276,7 @@ impl SharedTable {
         mut look: impl FnMut(&mut Transaction<'_>) -> R,
     ) -> Option<R> {
         let mut overseen = |transaction: &mut Transaction<'_>| {
-            transaction.set_meter(overseen(&self.memory, None));
+            transaction.set_meter(overseen(self.memory(), None));
             look(transaction)
         };
         (0..LONG_RUNS).find_map(|_| self.look_freely(&mut overseen))
@@ -318,10 +284,10 @@ impl SharedTable {
 
     /// Calls `look` once, without the lock. `None` if it has not seen one state of the table.
     fn look_freely<R>(&self, look: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
-        let time = self.now();
+        let time = self.time.logged();
         let mut transaction = Transaction::optimistic(&self.records, self.reading());
         // The records of an entry must not be read at the time of the one before.
-        if self.is_strict && self.now() != time {
+        if self.time.logged() != time {
             return None;
         }
         let result = look(&mut transaction);
@@ -336,7 +302,7 @@ impl SharedTable {
     #[inline]
     pub(crate) fn reading(&self) -> Start {
         let (now, nanos) = now_and_nanos();
-        let now = if self.is_strict { self.now() } else { now };
+        let now = self.time.logged().unwrap_or(now);
         // Picking a random member needs no better seed, and most reads need none.
         Start::reading(self.rules(), now, nanos)
     }
@@ -352,7 +318,7 @@ impl SharedTable {
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
         settle: impl Fn(&mut Writer<'_, '_>, Draft, Result<R, Unfit>) -> Option<T>,
     ) -> T {
-        let part = Fragments::one(&self.records, self.fragment, self.spread_over);
+        let part = self.identity.confine(&self.records);
         let records = part.records();
         let free_runs = if pace == Pace::Short { 0 } else { FREE_RUNS };
         for _ in 0..free_runs {
@@ -381,7 +347,11 @@ impl SharedTable {
                 })
             })
         };
-        if pace == Pace::Long { self.holds.run(self.congestion(), locked) } else { locked() }
+        if pace == Pace::Long {
+            self.common.lists.holds.run(self.congestion(), locked)
+        } else {
+            locked()
+        }
     }
 }
 

@@ -4,11 +4,12 @@
 use super::Keeper;
 use super::file::{Unfinished, Unusable, walk};
 use crate::engine::Engine;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_core::{Dropped, Message};
+use tombolo_core::{Dropped, Message, TableId};
+use tombolo_platform::disk::disk;
+use tombolo_platform::task;
 
 pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("tables.dropped")
@@ -32,21 +33,20 @@ pub(super) fn read(file: &Path, clusters: &[String]) -> Result<Vec<Dropped>, Unu
 impl Keeper {
     /// Writes the list, and then removes the snapshots of the tables that are gone.
     pub(super) fn save_dropped(&self, engine: &Engine) -> io::Result<()> {
-        let _saving = self.saving.write();
+        let _saving = task::block_on(self.saving.write());
         self.errors.lock().retain(|id, _| engine.table(*id).is_some());
-        let dropped = engine.node.lock().dropped();
+        let dropped = engine.driver().lock().dropped();
         let mut file = Unfinished::create(path(&self.dir), &super::header(engine))?;
         file.push(&Message::Dropped(dropped))?;
         file.finish()?;
         // The list is on disk by now, so a start after a crash here skips these snapshots.
-        let mut newest = self.newest.lock();
-        let gone = newest.keys().filter(|(_, id)| engine.table(*id).is_none());
-        for key in gone.cloned().collect::<Vec<_>>() {
-            if let Some((path, _)) = newest.remove(&key) {
-                match fs::remove_file(path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
+        let is_gone = |(_, id): &(String, TableId)| engine.table(*id).is_none();
+        let gone: Vec<_> = self.newest.lock().keys().filter(|key| is_gone(key)).cloned().collect();
+        for key in gone {
+            let Some((path, _)) = self.newest.lock().remove(&key) else { continue };
+            match disk().remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
             }
         }
         self.saved.lock().retain(|id, _| engine.table(*id).is_some());
@@ -57,7 +57,7 @@ impl Keeper {
     pub(super) async fn note_dropped(self: &Arc<Self>, engine: &Arc<Engine>) {
         let keeper = Arc::clone(self);
         let shown = Arc::clone(engine);
-        let saved = engine.runtime.spawn_blocking(move || keeper.save_dropped(&shown));
+        let saved = engine.runtime().spawn_blocking(move || keeper.save_dropped(&shown));
         if let Ok(Err(error)) = saved.await {
             let text = "the list of dropped tables cannot be written: a table may come back when \
                         all nodes start anew";

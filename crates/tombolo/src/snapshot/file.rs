@@ -4,11 +4,10 @@ use super::container::{Content, Damage, Reader, Writer};
 use crate::model::start_error::StartError;
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
-use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use tombolo_core::{Declaration, Epochs, Incarnation, Member, Message, SyncBody, TableId};
-use tombolo_disk::NewFile;
+use tombolo_platform::disk::{NewFile, disk};
 use tombolo_wire::{Frame, MAX_FRAME};
 
 /// File name ending of snapshots.
@@ -172,7 +171,7 @@ pub(super) fn walk(
     clusters: &[String],
     see: &mut dyn FnMut(Message) -> Result<(), Unusable>,
 ) -> Result<Header, Unusable> {
-    let mut file = File::open(path)?;
+    let mut file = disk().open(path)?;
     let mut reader = Reader::new(Content::Snapshot);
     let mut piece = vec![0; 64 << 10];
     let mut next_block = || loop {

@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tombolo_core::{DeclareError, Dropped, Message, Millis, Replayed};
+use tombolo_platform::disk::{Kind, disk};
 
 /// The snapshots that passed the check.
 pub(crate) struct Found {
@@ -47,7 +48,7 @@ impl Keeper {
     pub(crate) fn load(&self, engine: &Arc<Engine>, found: Found) -> Result<(), StartError> {
         let mut useless = names(&self.dir, UNFINISHED).map_err(|error| self.failed(error))?;
         {
-            let mut node = engine.node.lock();
+            let mut node = engine.driver().lock();
             // The drops come first, so that the snapshots of dropped tables are refused below.
             let effects = node.restore_dropped(found.dropped);
             engine.carry_out(&node, effects);
@@ -55,11 +56,11 @@ impl Keeper {
         for (path, checked) in found.checked {
             let at = checked.header.written;
             // The size is only shown in the status.
-            let bytes = std::fs::metadata(&path).map_or(0, |metadata| metadata.len());
+            let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
             match load(engine, &path, checked) {
                 Ok((table, records)) => {
                     let age = now().0.saturating_sub(at) / 1_000;
-                    tracing::info!(table = table.name, records, age, "restored from a snapshot");
+                    tracing::info!(table = table.name(), records, age, "restored from a snapshot");
                     self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes });
                 }
                 Err(Unusable::Declaration(DeclareError::Dropped(table))) => {
@@ -69,8 +70,11 @@ impl Keeper {
                 Err(error) => return Err(error.at(&path)),
             }
         }
-        engine.keep_level_in(self.dir.clone()).map_err(|error| self.failed(error))?;
-        useless.iter().try_for_each(std::fs::remove_file).map_err(|error| self.failed(error))
+        engine.upgrade().keep_level_in(self.dir.clone()).map_err(|error| self.failed(error))?;
+        useless
+            .iter()
+            .try_for_each(|path| disk().remove_file(path))
+            .map_err(|error| self.failed(error))
     }
 
     fn failed(&self, error: io::Error) -> StartError {
@@ -85,7 +89,7 @@ fn load(
 ) -> Result<(Arc<SharedTable>, u64), Unusable> {
     let Checked { name, declaration, epochs, members, header } = checked;
     let id = {
-        let mut node = engine.node.lock();
+        let mut node = engine.driver().lock();
         let restored = node.restore(steady(), &name, declaration, epochs, &members);
         let (id, effects) = restored.map_err(Unusable::Declaration)?;
         engine.carry_out(&node, effects);

@@ -18,15 +18,18 @@ use crate::clock::{moment, now, steady_moment};
 use crate::engine::Engine;
 use crate::shared::SharedTable;
 use file::{Header, Unfinished, path_of};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::fs::{File, TryLockError};
+use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::time::{MissedTickBehavior, interval_at};
+use std::time::Duration;
+use tokio::sync::RwLock;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tombolo_core::{Message, TableId, VersionVector};
+use tombolo_platform::disk::{self, File, disk};
+use tombolo_platform::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::Recording;
 
@@ -49,12 +52,12 @@ pub(crate) struct Keeper {
     dir: PathBuf,
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
-    lock: Mutex<Option<File>>,
+    lock: Mutex<Option<Box<dyn File>>>,
     /// Shared while snapshots are written, and exclusive while those of dropped tables are removed.
     saving: RwLock<()>,
     /// State of each table in its last snapshot. Its mutex keeps two tasks from writing the file at
     /// once. Each table has its own, so that a small table does not wait for a large one.
-    saved: Mutex<BTreeMap<TableId, Arc<Mutex<Option<State>>>>>,
+    saved: Mutex<BTreeMap<TableId, Arc<tokio::sync::Mutex<Option<State>>>>>,
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
     shown: Mutex<SnapshotStatus>,
@@ -69,6 +72,8 @@ struct State {
     seen: VersionVector,
     fingerprint: u64,
     epoch: u8,
+    /// A hash of the members that are forgotten.
+    forgotten: u64,
 }
 
 /// The treatment of a table that is catching up, and may hold parts of transactions.
@@ -81,7 +86,7 @@ pub(crate) enum CatchingUp {
 impl Keeper {
     /// Locks the directory for this node.
     pub(crate) fn open(dir: PathBuf, every: Duration) -> io::Result<Keeper> {
-        tombolo_disk::create_dir(&dir, 0o700)?;
+        disk::create_dir(&dir, 0o700)?;
         let lock = lock(&dir)?;
         let shown = SnapshotStatus { dir: dir.clone(), every, ..SnapshotStatus::default() };
         Ok(Keeper {
@@ -111,7 +116,7 @@ impl Keeper {
 
     fn note(&self, table: &SharedTable, snapshot: TableSnapshot) {
         let path = path_of(&self.dir, &table.full_name());
-        self.newest.lock().insert((table.name.clone(), table.id), (path, snapshot));
+        self.newest.lock().insert((table.name().to_owned(), table.id()), (path, snapshot));
     }
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
@@ -119,22 +124,21 @@ impl Keeper {
         // Use an interval, because a sleep that restarts after each dropped table might never
         // finish.
         let every = self.every.clamp(SHORTEST, LONGEST);
-        let mut next = interval_at(tokio::time::Instant::now() + every, every);
+        let mut next = interval_at(Instant::now() + every, every);
         next.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 _ = next.tick() => self.save(&engine).await,
                 // The declaration of a strict table must be as durable as its records.
-                () = engine.registry.made_strict.notified() => {
-                    _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict).await;
+                () = engine.tables().made_strict() => {
+                    _ = self.save_if(&engine, CatchingUp::Skip, |table| table.is_strict()).await;
                 }
-                // Otherwise a crash would undo the alteration, such as the end of evictions.
-                () = engine.registry.altered.notified() => {
-                    let names = std::mem::take(&mut *engine.registry.to_save.lock());
-                    let is_altered = move |table: &SharedTable| names.contains(&table.name);
-                    _ = self.save_if(&engine, CatchingUp::Skip, is_altered).await;
+                // Otherwise a crash would undo an alteration, or bring back a forgotten member.
+                names = engine.tables().to_save() => {
+                    let is_named = move |table: &SharedTable| names.contains(table.name());
+                    _ = self.save_if(&engine, CatchingUp::Skip, is_named).await;
                 }
-                () = engine.dropped.notified() => self.note_dropped(&engine).await,
+                () = engine.tables().dropped() => self.note_dropped(&engine).await,
             }
         }
     }
@@ -143,7 +147,7 @@ impl Keeper {
     pub(crate) async fn finish(self: &Arc<Self>, engine: &Arc<Engine>) {
         self.save(engine).await;
         // A table may have been dropped while the last snapshots were written.
-        if !engine.node.lock().dropped().is_empty() {
+        if !engine.driver().lock().dropped().is_empty() {
             self.note_dropped(engine).await;
         }
         // Release the lock last, so that the next process reads only complete snapshots.
@@ -166,7 +170,7 @@ impl Keeper {
         let keeper = Arc::clone(self);
         let running = Arc::clone(engine);
         let saved = engine
-            .runtime
+            .runtime()
             .spawn_blocking(move || keeper.save_changed(&running, catching_up, meant));
         saved.await.inspect_err(|_| tracing::error!("writing snapshots panicked"))?
     }
@@ -177,16 +181,16 @@ impl Keeper {
         catching_up: CatchingUp,
         meant: impl Fn(&SharedTable) -> bool,
     ) -> io::Result<()> {
-        let _saving = self.saving.read();
+        let _saving = task::block_on(self.saving.read());
         let mut failed = None;
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
         let is_due =
-            |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict);
+            |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict());
         let began = steady_moment();
-        let tables = engine.registry.all();
+        let tables = engine.tables().all();
         let takes_all = tables
             .iter()
-            .all(|table| is_due(table) && (table.is_strict || table.peek(|it| it.is_whole())));
+            .all(|table| is_due(table) && (table.is_strict() || table.peek(|it| it.is_whole())));
         for table in tables.into_iter().filter(is_due) {
             failed = self.save_one(engine, &table, catching_up).err().or(failed);
         }
@@ -203,11 +207,11 @@ impl Keeper {
         table: &SharedTable,
         catching_up: CatchingUp,
     ) -> Result<(), String> {
-        let slot = Arc::clone(self.saved.lock().entry(table.id).or_default());
-        let mut saved = slot.lock();
+        let slot = Arc::clone(self.saved.lock().entry(table.id()).or_default());
+        let mut saved = task::block_on(slot.lock());
         let written = save_table(engine, table, &self.dir, saved.as_ref(), catching_up)
-            .map_err(|error| format!("table {:?}: {error}", table.name));
-        self.note_error(table.id, written.as_ref().err());
+            .map_err(|error| format!("table {:?}: {error}", table.name()));
+        self.note_error(table.id(), written.as_ref().err());
         if let Some((state, bytes)) = written? {
             *saved = Some(state);
             self.note(table, TableSnapshot { at: moment(now()), bytes });
@@ -245,21 +249,29 @@ fn save_table(
         let Some((declare, members)) = declared(engine, table) else { return Ok(None) };
         let Message::Declare { name, epochs, .. } = &declare else { return Ok(None) };
         let epoch = epochs.current();
+        let gone = members.iter().filter(|member| member.is_forgotten());
+        let forgotten = gone.fold(0, |all, member| all ^ member.id.incarnation().0);
         // The state is that of the recording's moment. Otherwise a change between the two would
         // count as saved.
         let (state, recording) = table.peek(|machine| {
             // The log has the records of a strict table, so its snapshot is that of an empty one.
-            if table.is_strict {
-                let state = State { seen: VersionVector::default(), fingerprint: 0, epoch };
+            if table.is_strict() {
+                let state =
+                    State { seen: VersionVector::default(), fingerprint: 0, epoch, forgotten };
                 let is_due = before != Some(&state);
                 return (state, is_due.then(Recording::empty));
             }
-            let state = State { seen: machine.seen(), fingerprint: machine.fingerprint(), epoch };
+            let state = State {
+                seen: machine.seen(),
+                fingerprint: machine.fingerprint(),
+                epoch,
+                forgotten,
+            };
             // A table that is catching up keeps its last whole snapshot, unless the node has
             // stopped with writes that it may be alone to have.
-            let saved = before.map_or(0, |before| before.seen.reach(table.me));
+            let saved = before.map_or(0, |before| before.seen.reach(table.me()));
             let must = catching_up == CatchingUp::Save
-                || engine.running.is_cancelled() && machine.last_written() > saved;
+                || engine.life().has_ended() && machine.last_written() > saved;
             let is_due = before != Some(&state) && (machine.is_whole() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();
             (state, is_due.then(|| Recording::begin(machine, room)))
@@ -274,7 +286,7 @@ fn save_table(
         file.push(&Message::Members(members))?;
         for body in recording {
             let body = body.map_err(|_| io::Error::other(TOO_SLOW))?;
-            file.push(&Message::Sync { table: table.id, session: 0, body })?;
+            file.push(&Message::Sync { table: table.id(), session: 0, body })?;
         }
         return file.finish().map(|bytes| Some((state, bytes)));
     }
@@ -283,29 +295,29 @@ fn save_table(
 /// Returns the header of a file that is written now.
 fn header(engine: &Engine) -> Header {
     Header {
-        cluster: engine.local.cluster().to_owned(),
-        node: engine.me.name.clone(),
-        started: engine.me.started,
+        cluster: engine.admission().local().cluster().to_owned(),
+        node: engine.me().name.clone(),
+        started: engine.me().started,
         written: now().0,
     }
 }
 
 /// Returns the declaration of a table, as a message, and the members.
 fn declared(engine: &Engine, table: &SharedTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
-    let node = engine.node.lock();
-    Some((node.declared(table.id)?, node.members().to_tell()))
+    let node = engine.driver().lock();
+    Some((node.declared(table.id())?, node.members().to_tell()))
 }
 
 /// Locks the directory. Waits a while for the previous process to end.
-fn lock(dir: &Path) -> io::Result<File> {
-    let file = tombolo_disk::create_private(&dir.join("lock"))?;
+fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
+    let mut file = disk().create(&dir.join("lock"))?;
     let since = Instant::now();
     loop {
         // The system releases the lock of a process that ends, even if it is killed.
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) if since.elapsed() < LOCK_PATIENCE => {
-                std::thread::sleep(Duration::from_millis(20));
+                task::sleep(Duration::from_millis(20));
             }
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::other("another node that runs keeps its snapshots there"));
@@ -317,13 +329,7 @@ fn lock(dir: &Path) -> io::Result<File> {
 
 /// Returns the files in `dir` whose names end with `ending`, sorted.
 fn names(dir: &Path, ending: &str) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().ends_with(ending) {
-            found.push(entry.path());
-        }
-    }
-    found.sort();
+    let mut found = disk().list(dir)?;
+    found.retain(|path| path.to_string_lossy().ends_with(ending));
     Ok(found)
 }

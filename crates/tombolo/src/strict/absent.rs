@@ -17,14 +17,14 @@ pub(crate) struct Strict;
 /// Refuses a data directory that has a log, which this build cannot read.
 pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
     let file = dir.join("strict").join("identity");
-    if file.exists() {
+    if tombolo_platform::disk::exists(&file) {
         return Err(StartError::Unreadable { file, reason: ABSENT.to_owned() });
     }
     Ok(())
 }
 
 pub(crate) fn start(engine: &Arc<Engine>, _: Option<std::path::PathBuf>) -> Arc<Strict> {
-    let _ = engine.messages.set(Box::new(|link: &Link, message: &[u8]| {
+    engine.links().set_strict(Box::new(|link: &Link, message: &[u8]| {
         // The answer tells the peer not to wait for this node.
         if !message.is_empty() {
             link.send_strict(true, &[]);
@@ -43,6 +43,8 @@ impl Strict {
     ) -> Result<Reply, WriteError> {
         Err(WriteError::NoMajority(ABSENT.to_owned()))
     }
+
+    pub(crate) fn want_upkeep(&self, _: &SharedTable) {}
 
     pub(crate) async fn refusal(&self) -> Option<String> {
         Some(ABSENT.to_owned())

@@ -1,52 +1,27 @@
 //! The caller's side of a request.
 
-use super::state::{Job, Message, Strict, encode};
+use super::state::{Message, Strict, encode};
 use crate::mesh::link::Link;
 use crate::model::error::WriteError;
+use crate::sequencer::Job;
 use crate::shared::SharedTable;
-use crate::timer::{sleep, timeout};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tombolo_core::{Reply, RequestId};
 use tombolo_data::Call;
+use tombolo_platform::timer::{sleep, timeout};
 
 /// Interval at which a waiting caller checks that its node still has a leader.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Removes a caller that goes away, and withdraws its call.
-struct Waiting<'s> {
-    strict: &'s Strict,
-    number: u64,
-    /// The place of the call, if another node has it.
-    sent: Option<Destination>,
-}
-
 /// A table on the leader of a reign.
-struct Destination {
-    link: Arc<Link>,
+struct Destination<'t> {
+    /// The link to the leader. `None` for this node.
+    link: Option<Arc<Link>>,
     reign: u64,
-    table: u64,
-}
-
-impl Destination {
-    fn send(&self, strict: &Strict, number: u64, call: &[u8]) {
-        let head = Message::Request { reign: self.reign, table: self.table, number };
-        self.link.send_strict(false, &[&encode(&head), call]);
-        strict.engine.mesh.schedule_flush();
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let is_unanswered = self.strict.callers.lock().remove(&self.number).is_some();
-        if let Some(leader) = self.sent.as_ref().filter(|_| is_unanswered) {
-            let number = self.strict.requests.fetch_add(1, Relaxed);
-            leader.send(self.strict, number, &Call::withdrawal(self.number));
-        }
-    }
+    table: &'t SharedTable,
 }
 
 impl Strict {
@@ -59,13 +34,15 @@ impl Strict {
         call: Option<Arc<[u8]>>,
         patience: Duration,
     ) -> Result<Reply, WriteError> {
+        assert!(table.is_strict(), "the requests of other tables need leases");
+        assert!(call.as_ref().is_none_or(|it| !it.is_empty()), "an empty call would be a barrier");
         let began = Instant::now();
         loop {
-            let (waiting, mut replied) = loop {
+            let replied = loop {
                 self.check(table)?;
                 let mut reigns = self.reign.subscribe();
                 let mut leaders = self.group.leader();
-                if let Some(sent) = self.send(table, call.as_ref()) {
+                if let Some(sent) = self.ask(table, call.as_ref()) {
                     break sent;
                 }
                 if began.elapsed() >= patience {
@@ -79,11 +56,8 @@ impl Strict {
                 }
             };
             let asked = self.group.leader().borrow().as_ref().map(|leader| leader.name.clone());
-            let (reply, index) = match self.while_led(table, patience, &mut replied).await {
-                Some(Ok(replied)) => replied,
-                Some(Err(_)) | None => (Reply::Uncertain, 0),
-            };
-            drop(waiting);
+            let replied = self.while_led(table, patience, replied).await;
+            let (reply, index) = replied.flatten().unwrap_or((Reply::Uncertain, 0));
             match reply {
                 Reply::Uncertain if call.is_some() => {
                     let asked = asked.unwrap_or_else(|| "the leader".to_owned());
@@ -114,7 +88,7 @@ impl Strict {
     }
 
     fn check(&self, table: &SharedTable) -> Result<(), WriteError> {
-        match self.engine.running.is_cancelled() {
+        match self.engine.life().has_ended() {
             true => Err(WriteError::Stopped),
             false if table.is_withdrawn() => Err(WriteError::Withdrawn),
             false => Ok(()),
@@ -139,38 +113,45 @@ impl Strict {
         let heard = heard.borrow();
         let name = &heard.as_ref()?.name;
         if leader == self.me().0 {
-            return (*name == self.engine.me.name).then_some(None);
+            return (*name == self.engine.me().name).then_some(None);
         }
-        self.engine.mesh.named(name).filter(|link| link.incarnation.0 == leader).map(Some)
+        self.engine.mesh().named(name).filter(|link| link.incarnation.0 == leader).map(Some)
     }
 
-    /// Sends a request to the leader of the present reign, if that can be reached.
-    fn send(
-        self: &Arc<Self>,
-        table: &SharedTable,
+    /// Sends a request to the leader of the present reign, if that can be reached. Returns the wait
+    /// for the reply, which must be polled at once.
+    fn ask<'s>(
+        self: &'s Arc<Self>,
+        table: &'s SharedTable,
         call: Option<&Arc<[u8]>>,
-    ) -> Option<(Waiting<'_>, oneshot::Receiver<(Reply, u64)>)> {
-        let number = self.requests.fetch_add(1, Relaxed);
-        let (caller, replied) = oneshot::channel();
-        let mut callers = self.callers.lock();
-        let reign = *self.reign.borrow();
-        let way = self.way_to(reign.leader)?;
-        callers.insert(number, caller);
-        drop(callers);
-        let call = call.cloned().unwrap_or_default();
-        let sent = match way {
-            Some(link) => {
-                let leader = Destination { link, reign: reign.id, table: table.id.0 };
-                leader.send(self, number, &call);
-                (!call.is_empty()).then_some(leader)
+    ) -> Option<impl Future<Output = Option<(Reply, u64)>> + use<'s>> {
+        let id = self.next_id();
+        // No reign begins before the caller has joined, so it hears of the end of this one.
+        let reign = self.reign.borrow();
+        let leader = Destination { link: self.way_to(reign.leader)?, reign: reign.id, table };
+        let caller = self.sequencer.callers().join(id)?;
+        drop(reign);
+        self.send(&leader, id, call.cloned().unwrap_or_default());
+        let is_barrier = call.is_none();
+        Some(self.sequencer.callers().wait(caller, move || {
+            if !is_barrier {
+                self.send(&leader, self.next_id(), Call::withdrawal(id.number));
             }
-            None => {
-                let id = RequestId { origin: self.me(), number };
-                self.enqueue(table.id, Job { id, reign: reign.id, call, _memory: None });
-                None
-            }
+        }))
+    }
+
+    fn next_id(&self) -> RequestId {
+        RequestId { origin: self.me(), number: self.requests.fetch_add(1, Relaxed) }
+    }
+
+    fn send(self: &Arc<Self>, to: &Destination<'_>, id: RequestId, call: Arc<[u8]>) {
+        let Destination { link, reign, table } = to;
+        let Some(link) = link else {
+            return self.take_in(table.id(), Job { id, term: *reign, call, ticket: () });
         };
-        Some((Waiting { strict: self, number, sent }, replied))
+        let head = Message::Request { reign: *reign, table: table.id().0, number: id.number };
+        link.send_strict(false, &[&encode(&head), &call]);
+        self.engine.mesh().schedule_flush();
     }
 
     /// Waits for `event`, unless this node is without a leader for `patience`, or ends.

@@ -1,13 +1,12 @@
 //! The node as its group sees it, and the start of both.
 
-use super::rounds::reply_of;
 use super::saved::malformed;
-use super::state::{Command, Job, Message, Strict, encode};
+use super::state::{Command, Message, Refusal, Strict, encode};
 use crate::clock::now;
 use crate::engine::Engine;
-use crate::memory::Account;
 use crate::mesh::link::Link;
 use crate::model::start_error::StartError;
+use crate::sequencer::{Job, Sequencer};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -33,13 +32,12 @@ pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
 pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
     let strict = Arc::new_cyclic(|strict| Strict {
         engine: Arc::clone(engine),
-        group: Arc::new(Group::new(engine.me.name.clone(), Arc::new(Node(Weak::clone(strict))))),
+        group: Arc::new(Group::new(engine.me().name.clone(), Arc::new(Node(Weak::clone(strict))))),
         reign: watch::Sender::default(),
         applied: watch::Sender::default(),
         claimed: watch::Sender::default(),
-        callers: Default::default(),
+        sequencer: Sequencer::new(Arc::clone(engine.procedures())),
         requests: 0.into(),
-        queues: Default::default(),
         logged: Default::default(),
         ended: CancellationToken::new(),
     });
@@ -47,20 +45,20 @@ pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
     let receive = move |link: &Link, message: &[u8]| {
         receiver.upgrade().is_none_or(|strict| strict.receive(link, message))
     };
-    assert!(engine.messages.set(Box::new(receive)).is_ok(), "a node starts once");
+    engine.links().set_strict(Box::new(receive));
     let running = Arc::clone(&strict);
-    engine.runtime.spawn(async move {
+    engine.runtime().spawn(async move {
         let _ends = running.ended.clone().drop_guard();
-        let stop = running.engine.running.cancelled();
+        let stop = running.engine.life().ended();
         Arc::clone(&running.group).run(dir.map(|dir| dir.join(FOLDER)), stop).await;
     });
     let group = Arc::clone(&strict.group);
-    let registry = Arc::clone(&engine.registry);
+    let had_strict = engine.tables().had_strict();
     engine.spawn(async move {
-        registry.has_strict.cancelled().await;
+        had_strict.await;
         group.need();
     });
-    engine.spawn(Arc::clone(&strict).reign());
+    engine.spawn_vital(Arc::clone(&strict).reign());
     strict
 }
 
@@ -74,13 +72,14 @@ impl Strict {
             Message::Group => return self.group.receive(&link.peer.name, link.number, rest),
             Message::Request { reign, table, number } => {
                 let id = RequestId { origin: link.incarnation, number };
-                // The asker's own budget covers small requests, of which each caller has one.
-                let memory = (rest.len() > 4_096).then(|| Account::of_peers(&self.engine.memory));
-                memory.iter().for_each(|memory| _ = memory.hold(rest.len()));
-                self.enqueue(TableId(table), Job { id, reign, call: rest.into(), _memory: memory });
+                self.take_in(
+                    TableId(table),
+                    Job { id, term: reign, call: rest.into(), ticket: () },
+                );
             }
             Message::Reply { number, index, refusal } => {
-                self.answer(number, reply_of(refusal, rest), index);
+                let Some(reply) = Refusal::reply(refusal, rest) else { return false };
+                self.answer(number, reply, index);
             }
         }
         true
@@ -97,6 +96,7 @@ impl Strict {
             Command::Round { declaration, .. } => declaration,
         };
         let Some(table) = self.table_of(declaration)? else { return Ok(()) };
+        assert!(table.is_strict(), "the log writes to no table that merges");
         let me = self.me();
         let mut own = Vec::new();
         let answered = |id: RequestId, answer: &[u8], seq| {
@@ -127,13 +127,18 @@ impl Host for Node {
         let Some(strict) = self.0.upgrade() else { return Surroundings::default() };
         let engine = &strict.engine;
         // The members belong to no table, so a large transaction does not hold them up.
-        let node = engine.node.lock_for(None);
+        let node = engine.driver().lock_for(None);
         let members = node.members();
         let (left, staying): (Vec<_>, Vec<_>) =
             members.others().partition(|known| known.state == MemberState::Left);
         Surroundings {
-            links: engine.mesh.links().iter().map(|it| (it.peer.name.clone(), it.number)).collect(),
-            expected: engine.expected.least.max(1 + staying.len()),
+            links: engine
+                .mesh()
+                .links()
+                .iter()
+                .map(|it| (it.peer.name.clone(), it.number))
+                .collect(),
+            expected: engine.membership().expected().least.max(1 + staying.len()),
             left: left.iter().map(|known| known.member.id.name.clone()).collect(),
             forgotten: members.forgotten().map(str::to_owned).collect(),
         }
@@ -141,10 +146,10 @@ impl Host for Node {
 
     fn send(&self, to: &str, urgent: bool, message: &[u8]) {
         let Some(strict) = self.0.upgrade() else { return };
-        let Some(link) = strict.engine.mesh.named(to) else { return };
+        let Some(link) = strict.engine.mesh().named(to) else { return };
         link.send_strict(urgent, &[&encode(&Message::Group), message]);
         if !urgent {
-            strict.engine.mesh.flush_data(&link);
+            strict.engine.mesh().flush_data(&link);
         }
     }
 
@@ -161,8 +166,8 @@ impl Host for Node {
         // The numbers go on from the time in microseconds, which also outruns those of a recovery
         // that this node has not heard of. So no fencing token is given twice.
         let least = now().0 * 1_000;
-        for table in strict.engine.registry.all().iter().filter(|table| table.is_strict) {
-            strict.logged.lock().insert(table.id);
+        for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
+            strict.logged.lock().insert(table.id());
             table.peek(|it| it.skip_logged(least.saturating_sub(it.logged()).max(LOST)));
         }
         Ok(())

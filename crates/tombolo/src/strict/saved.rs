@@ -53,8 +53,9 @@ impl Strict {
             return Err(malformed());
         };
         let id = TableId::of(&name);
-        if !self.engine.table(id).is_some_and(|table| table.is_strict) {
-            let mut node = self.engine.node.lock();
+        let mut table = self.engine.table(id).filter(|table| table.is_strict());
+        if table.is_none() {
+            let mut node = self.engine.driver().lock();
             match node.restore(steady(), &name, declaration, epochs, &[]) {
                 Ok((_, effects)) => self.engine.carry_out(&node, effects),
                 Err(DeclareError::Dropped(_)) => return Ok(None),
@@ -67,15 +68,17 @@ impl Strict {
                 }
                 Err(error) => return Err(io::Error::other(error)),
             }
+            // Without the lock, a peer's table of this name could take its place.
+            table = self.engine.table(id);
         }
         self.logged.lock().insert(id);
-        Ok(self.engine.table(id))
+        Ok(table)
     }
 
     pub(super) fn logged_tables(&self) -> Vec<Arc<SharedTable>> {
         let mut logged = self.logged.lock();
         logged.retain(|id| self.engine.table(*id).is_some());
-        self.engine.registry.tables(&logged.iter().copied().collect::<Vec<_>>())
+        self.engine.tables().with_ids(&logged.iter().copied().collect::<Vec<_>>())
     }
 
     pub(super) fn capture(&self) -> Capture {
@@ -87,7 +90,7 @@ impl Strict {
         };
         let tables: Vec<_> = self.logged_tables().into_iter().map(begin).collect();
         // Read after the tables, so that the list has each one that is missing among them.
-        let dropped = Message::Dropped(self.engine.node.lock().dropped());
+        let dropped = Message::Dropped(self.engine.driver().lock().dropped());
         let reign = *self.reign.borrow();
         Box::new(move |out| {
             write_block(out, &encode(&(reign, tables.len())))?;
@@ -125,10 +128,10 @@ impl Strict {
             for _ in 0..count {
                 let table = self.table_of(&read_block(from)?)?;
                 install_table(table.as_deref(), from)?;
-                installed.extend(table.map(|table| table.id));
+                installed.extend(table.map(|table| table.id()));
             }
         }
-        for table in before.iter().filter(|table| !installed.contains(&table.id)) {
+        for table in before.iter().filter(|table| !installed.contains(&table.id())) {
             let nothing = table.begin_install();
             table.end_install(&nothing, Position::default());
         }
@@ -138,12 +141,10 @@ impl Strict {
 
     /// Adopts a reign, and gives `reply` to the callers of the one before.
     pub(super) fn begin_reign(&self, reign: Reign, reply: &Reply) {
-        let mut callers = self.callers.lock();
-        self.reign.send_replace(reign);
-        for caller in std::mem::take(&mut *callers).into_values() {
-            // The caller may be giving up.
-            let _ = caller.send((reply.clone(), 0));
-        }
+        self.reign.send_modify(|present| {
+            *present = reign;
+            self.sequencer.callers().answer_all(reply, 0);
+        });
     }
 }
 

@@ -1,15 +1,15 @@
 //! The state that the parts of the shell share, and its messages.
 
 use crate::engine::Engine;
-use crate::memory::Account;
+use crate::sequencer::Sequencer;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, Refused, Reply, RequestId, TableId};
+use tombolo_core::{Done, Incarnation, Refused, Reply, RequestId, TableId};
 use tombolo_raft::Group;
 use tombolo_status::StrictStatus;
 
@@ -51,60 +51,56 @@ pub(super) enum Message {
 pub(super) enum Refusal {
     /// The leader has not heard of the table yet.
     Again,
-    /// One of [`REFUSALS`].
+    /// The [number](Refused::number) of a refusal.
     For(usize),
 }
 
-pub(super) const REFUSALS: [Refused; 6] = [
-    Refused::NoProcedure,
-    Refused::Panicked,
-    Refused::Changed,
-    Refused::Memory,
-    Refused::Overdue,
-    Refused::TooLarge,
-];
+impl Refusal {
+    /// Splits the reply to a request that wrote nothing into the parts of its message.
+    pub(super) fn of(reply: &Reply) -> (Option<Refusal>, &[u8]) {
+        match reply {
+            Reply::Done(done) => (None, done.told.as_deref().unwrap_or_default()),
+            Reply::Refused(refused) => (Some(Refusal::For(refused.number())), &[]),
+            Reply::Again => (Some(Refusal::Again), &[]),
+            Reply::Uncertain => unreachable!("only its asker finds a request uncertain"),
+        }
+    }
+
+    /// Reverses [`Refusal::of`]. `None` for a refusal that this release does not know.
+    pub(super) fn reply(refusal: Option<Refusal>, answer: &[u8]) -> Option<Reply> {
+        match refusal {
+            None => Some(answered(answer)),
+            Some(Refusal::Again) => Some(Reply::Again),
+            Some(Refusal::For(number)) => Refused::ALL.get(number).cloned().map(Reply::Refused),
+        }
+    }
+}
+
+/// Returns the reply to a request that was executed, and wrote nothing.
+pub(super) fn answered(answer: &[u8]) -> Reply {
+    Reply::Done(Done { told: Some(answer.into()), ..Done::default() })
+}
 
 pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(head).expect("a vector takes any size")
-}
-
-/// A request that waits at the leader.
-pub(super) struct Job {
-    pub(super) id: RequestId,
-    pub(super) reign: u64,
-    /// The encoded call. Empty for a barrier.
-    pub(super) call: Arc<[u8]>,
-    pub(super) _memory: Option<Account>,
-}
-
-/// The work that waits for the rounds of one table.
-#[derive(Default)]
-pub(super) struct Queue {
-    pub(super) calls: VecDeque<Job>,
-    pub(super) barriers: Vec<Job>,
-    pub(super) wants_upkeep: bool,
-    /// True while a call takes long. Barriers do not wait for it.
-    pub(super) is_held_up: bool,
-    /// The number of calls that the next round waits for, and the means to tell it.
-    pub(super) awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
 /// The strict tables of one node.
 pub(crate) struct Strict {
     pub(super) engine: Arc<Engine>,
     pub(super) group: Arc<Group>,
-    /// The reign as of the last applied entry. It changes under the lock of `callers`.
+    /// The reign as of the last applied entry. The callers of the one before get their
+    /// replies under its lock.
     pub(super) reign: watch::Sender<Reign>,
     /// The index of the last applied entry.
     pub(super) applied: watch::Sender<u64>,
     /// The reign that this node has proposed last. 0 if it must not execute requests.
     pub(super) claimed: watch::Sender<u64>,
-    /// The callers of the requests that were sent in the present reign, by their numbers. Each gets
-    /// a reply with the index to wait for.
-    pub(super) callers: Mutex<BTreeMap<u64, oneshot::Sender<(Reply, u64)>>>,
+    /// The queues of the tables, and the callers of the requests that were sent in the present
+    /// reign.
+    pub(super) sequencer: Sequencer<Strict>,
+    /// The number of this node's next request.
     pub(super) requests: AtomicU64,
-    /// The tables whose rounds are running.
-    pub(super) queues: Mutex<BTreeMap<TableId, Queue>>,
     /// The tables that the log has entries for.
     pub(super) logged: Mutex<BTreeSet<TableId>>,
     /// Cancelled once the group has closed its files.
@@ -113,22 +109,21 @@ pub(crate) struct Strict {
 
 impl Strict {
     pub(super) fn me(&self) -> Incarnation {
-        self.engine.me.incarnation()
+        self.engine.me().incarnation()
     }
 
     /// Hands a reply to a caller on this node, if it still waits.
     pub(super) fn answer(&self, number: u64, reply: Reply, index: u64) {
-        let caller = self.callers.lock().remove(&number);
-        caller.into_iter().zip([reply]).for_each(|(caller, reply)| _ = caller.send((reply, index)));
+        self.sequencer.callers().answer(RequestId { origin: self.me(), number }, reply, index);
     }
 
     /// Returns the reason why the cluster cannot have strict tables, if it cannot.
     pub(crate) async fn refusal(&self) -> Option<String> {
-        self.engine.running.run_until_cancelled(self.group.refusal()).await?
+        self.engine.life().unless_ended(self.group.refusal()).await?
     }
 
     pub(crate) async fn recover(&self) -> Result<String, String> {
-        let recovered = self.engine.running.run_until_cancelled(self.group.recover()).await;
+        let recovered = self.engine.life().unless_ended(self.group.recover()).await;
         recovered.unwrap_or_else(|| Err("the node has stopped".to_owned()))
     }
 
@@ -167,6 +162,14 @@ mod tests {
             reply(Some(Refusal::For(5))),
         ];
         assert_frozen("strict-messages", &encode(&messages));
-        assert_frozen("strict-refusals", format!("{REFUSALS:?}").as_bytes());
+        assert_frozen("strict-refusals", format!("{:?}", &Refused::ALL[..6]).as_bytes());
+    }
+
+    #[test]
+    fn every_refusal_arrives_as_itself() {
+        for reply in Refused::ALL.map(Reply::Refused) {
+            let (refusal, answer) = Refusal::of(&reply);
+            assert_eq!(Refusal::reply(refusal, answer), Some(reply));
+        }
     }
 }

@@ -353,9 +353,16 @@ fn id(name: &str) -> NodeId {
 #[tokio::test]
 async fn a_busy_peer_is_not_declared_down() {
     let [a, b] = crate::insider::pair().await;
-    let is_up = || a.engine().swim.lock().told.get("b").is_some_and(|told| told.up);
+    let is_up = || {
+        let mut is_up = false;
+        a.engine().with_swim(|swim| {
+            is_up = swim.told.get("b").is_some_and(|told| told.up);
+            Ok(())
+        });
+        is_up
+    };
     crate::insider::until("b is up", is_up).await;
-    let _busy = b.engine().node.lock();
+    let _busy = b.engine().driver().lock();
     // Twice the time in which a silent member is declared down.
     for _ in 0..80 {
         std::thread::sleep(Duration::from_millis(100));

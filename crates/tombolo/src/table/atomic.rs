@@ -62,11 +62,11 @@ impl RawTable {
         if self.guard().is_some() && !call.is_proposal() {
             return Err(Refused::NoProcedure.into());
         }
-        if call.argument.len() > part.memory.room() {
+        if call.argument.len() > part.memory().room() {
             return Err(WriteError::MemoryFull);
         }
         let call = Call { pressure: part.pressure(), ..call }.encode();
-        let (reply, asked) = match part.is_strict {
+        let (reply, asked) = match part.is_strict() {
             true => (Box::pin(self.handle.strict.request(part, Some(call), timeout)).await?, None),
             false => self.engine().request(part, call, ack, timeout).await,
         };
@@ -88,14 +88,13 @@ impl RawTable {
         }
         let told = told.unwrap_or_default();
         let Some(dot) = dot else { return Ok((Ok(Acked::default()), told)) };
-        let receipt = Receipt { origin: dot.origin, fragment: part.fragment, seq: dot.seq };
+        let receipt = Receipt { origin: dot.origin, fragment: part.fragment(), seq: dot.seq };
         if !missing.is_empty() {
             let by = by.to_vec();
             let receipt = Some(receipt);
             return Ok((Err(AckTimeout { wanted: ack, by, missing, ended: false, receipt }), told));
         }
         let acked = match ack {
-            _ if part.is_strict => Ok(Acked { by, receipt: Some(receipt) }),
             // The leader has waited for all acknowledgements, but not for the write to be stable.
             Ack::Stable => acknowledged(part, receipt, ack, timeout).await,
             // The leader has waited in vain, for four fifths of the time: it has too few peers.

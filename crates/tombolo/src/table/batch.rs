@@ -131,7 +131,7 @@ impl RawBatch {
         if !steps.iter().all(|step| Arc::ptr_eq(table.part_of_key(step.key()), part)) {
             return Err(WriteError::Fragments);
         }
-        if part.rules().is_ordered {
+        if part.rules().needs_leader(Order::Table) {
             return Err(WriteError::Ordered);
         }
         Ok(table.transact_in(part, Order::Table, |transaction| self.fill(transaction))?.0)

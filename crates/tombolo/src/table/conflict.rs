@@ -245,7 +245,7 @@ impl RawTable {
         let expires = || match original {
             Some(entry) => entry.expires,
             None => {
-                let replaced = part.records.siblings(record, part.now());
+                let replaced = part.records().siblings(record, part.now());
                 common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
             }
         };
@@ -274,7 +274,7 @@ impl RawTable {
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
         let find = |part: &Arc<SharedTable>| {
             // Undoes the XOR with the fragment's id that `shown` applies.
-            part.with(|machine| machine.ledger().find(number ^ part.id.0).cloned())
+            part.with(|machine| machine.ledger().find(number ^ part.id().0).cloned())
         };
         let found = self.parts().iter().find_map(|part| Some((part, find(part)?)));
         let (part, conflict) = found.ok_or_else(missing)?;
@@ -284,7 +284,7 @@ impl RawTable {
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
         let is_unchanged = || {
-            let held = part.records.siblings(key, now());
+            let held = part.records().siblings(key, now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
@@ -295,7 +295,7 @@ impl RawTable {
     }
 
     fn writers(&self) -> Writers<'_> {
-        let node = self.engine().node.lock();
+        let node = self.engine().driver().lock();
         let members = node.members();
         let all = std::iter::once(members.me()).chain(members.others());
         let named = all.map(|known| (known.member.id.incarnation(), known.member.id.name.clone()));
@@ -311,9 +311,9 @@ impl RawTable {
         Conflict {
             // Ids derive from dots, and every fragment counts its dots from 1. The fragment's id
             // makes them unique within the table.
-            id: format!("{:016x}", conflict.id ^ part.id.0),
+            id: format!("{:016x}", conflict.id ^ part.id().0),
             at: moment(conflict.at),
-            table: part.name.clone(),
+            table: part.name().to_owned(),
             key: conflict.key.to_vec(),
             key_text: self.key_text(&conflict.key),
             policy: conflict.policy.to_string(),

@@ -34,7 +34,7 @@ impl RawTable {
     ///
     /// For a strict table it compares the positions in the log, which all strict tables share.
     pub fn converged(&self) -> Convergence {
-        let others = self.engine().other_members();
+        let others = self.engine().driver().other_members();
         let start = |(_, node): &(Incarnation, String)| {
             let node = node.clone();
             Standing { node, known: true, lacks: 0, ahead: 0, differs: false }
@@ -44,10 +44,10 @@ impl RawTable {
             let group = self.handle.strict.status().unwrap_or_default();
             // Before its group is founded, the table is empty on all nodes.
             for standing in members.iter_mut().filter(|_| group.founded) {
-                stand_in_log(&group, &self.engine().me.name, standing);
+                stand_in_log(&group, &self.engine().me().name, standing);
             }
         }
-        for part in self.parts().iter().filter(|part| !part.is_strict) {
+        for part in self.parts().iter().filter(|part| !part.is_strict()) {
             part.with(|table| {
                 let seen = table.seen();
                 for ((peer, _), standing) in others.iter().zip(&mut members) {
@@ -101,11 +101,11 @@ impl RawTable {
         for part in self.parts() {
             // Each fragment has its own sequence numbers, so process ids are XORed with a mask for
             // the fragment. The mask of the first fragment is 0.
-            let place = part.id.0 ^ self.shared.id.0;
+            let place = part.id().0 ^ self.shared.id().0;
             part.with(|table| {
                 let counted = table.seen();
                 seen.extend(counted.iter().map(|(origin, seq)| (origin.0 ^ place, seq)));
-                let sum = weighted(part.fragment, table.fingerprint());
+                let sum = weighted(part.fragment(), table.fingerprint());
                 fingerprint = fingerprint.wrapping_add(sum);
             });
         }
@@ -123,7 +123,7 @@ impl RawTable {
                     table.store().walk(from, &mut |key, entry| {
                         let lasts = entry.expires.is_none_or(|at| at >= lasting);
                         if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
-                            see(key, weighted(part.fragment, print));
+                            see(key, weighted(part.fragment(), print));
                         }
                     })
                 });

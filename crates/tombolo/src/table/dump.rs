@@ -5,11 +5,11 @@ use crate::codec::composite;
 use crate::engine::rounds::give_way;
 use crate::mesh::link::Link;
 use crate::table::{RawTable, Value};
-use crate::timer;
 use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Kind, TableId};
+use tombolo_platform::timer;
 use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
 
 /// Number of this node's own records that are copied before other tasks get a turn.
@@ -95,7 +95,7 @@ impl RawTable {
         let engine = self.engine();
         let mut records = Vec::new();
         // There is no link to this node itself, so its own records are read directly.
-        if node == engine.me.name {
+        if node == engine.me().name {
             let mut cursor = 0;
             loop {
                 let mut left = COPIED;
@@ -114,13 +114,13 @@ impl RawTable {
                 give_way().await;
             }
         } else {
-            let linked = engine.mesh.named(node);
+            let linked = engine.mesh().named(node);
             let link = linked.ok_or_else(|| DumpError::NotLinked {
                 node: node.to_owned(),
-                linked: engine.mesh.links().iter().map(|link| link.peer.name.clone()).collect(),
+                linked: engine.mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
             })?;
             for part in self.parts() {
-                self.dump_from(&link, part.id, timeout, &mut records).await?;
+                self.dump_from(&link, part.id(), timeout, &mut records).await?;
             }
         }
         Ok(match self.kind() {
@@ -171,7 +171,7 @@ impl RawTable {
             let ask = DumpAsk { table, call, cursor };
             link.data.push_message(|out| tombolo_wire::encode_dump_ask(out, &ask));
             // Flush now, because there may be no later write to flush the request.
-            self.engine().mesh.flush_data(link);
+            self.engine().mesh().flush_data(link);
         });
         tokio::select! {
             answered = timer::timeout(timeout, asking) => match answered {

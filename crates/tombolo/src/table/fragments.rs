@@ -18,7 +18,7 @@ impl RawTable {
     pub(crate) fn new(shared: Arc<SharedTable>, handle: Arc<Handle>) -> RawTable {
         let count = shared.declaration().fragments;
         let encoding = shared.declaration().encoding;
-        let id = |fragment| TableId::of_fragment(&shared.name, shared.generation, fragment);
+        let id = |fragment| TableId::of_fragment(shared.name(), shared.generation(), fragment);
         let ids = (0..count).map(id);
         let all = || ids.map(|id| handle.engine.table(id)).collect::<Option<Arc<[_]>>>();
         let fragments = if count > 1 { all() } else { None };
@@ -29,8 +29,12 @@ impl RawTable {
     /// composite key, and all objects of a user's key lie in one fragment.
     #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> &Arc<SharedTable> {
-        let is_composite = self.fragments.is_some() && self.kind() == Kind::Bag;
-        let composite = is_composite.then(|| composite::decode(key)).flatten();
+        if self.fragments.is_none() { &self.shared } else { self.part_among_several(key) }
+    }
+
+    #[inline(never)]
+    fn part_among_several(&self, key: &[u8]) -> &Arc<SharedTable> {
+        let composite = (self.kind() == Kind::Bag).then(|| composite::decode(key)).flatten();
         self.part_of_key(composite.as_ref().map_or(key, |(key, _)| key))
     }
 

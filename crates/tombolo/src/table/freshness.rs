@@ -1,7 +1,6 @@
 //! Age of a table's local copy.
 
 use super::RawTable;
-use crate::engine::freshness;
 use std::time::Duration;
 use tombolo_status::Freshness;
 
@@ -22,7 +21,8 @@ impl RawTable {
     /// and the table, so do not call it for every read. The age of a strict table is not known:
     /// use [`RawTable::barrier`].
     pub fn freshness(&self) -> Freshness {
-        freshness::watched(self.engine(), self.parts().iter())
+        let engine = self.engine();
+        engine.membership().watch_freshness(engine.driver(), engine.links(), self.parts())
     }
 
     /// Returns `Ok` if this node's copy is known to have everything that any member had written

@@ -35,13 +35,13 @@ pub struct TableInfo {
 impl RawTable {
     /// Returns true if the declaration has changed since the table was created.
     pub fn was_altered(&self) -> bool {
-        self.engine().node.lock().views_of(self.name()).iter().any(|view| view.epoch > 0)
+        self.engine().driver().lock().views_of(self.name()).iter().any(|view| view.epoch > 0)
     }
 
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
         let (views, leader) = {
-            let node = self.engine().node.lock();
+            let node = self.engine().driver().lock();
             (node.views_of(self.name()), node.leader_name().to_owned())
         };
         let carried: &[Incarnation] = views.first().map_or(&[], |view| &view.carried_by);
@@ -55,9 +55,9 @@ impl RawTable {
             policy: declaration.policy.clone(),
             declaration,
             records: self.len(),
-            bytes: self.parts().iter().map(|part| part.records.bytes()).sum(),
-            other_nodes: self.engine().mesh.names(carried),
-            joined: self.engine().mesh.names(&joined),
+            bytes: self.parts().iter().map(|part| part.records().bytes()).sum(),
+            other_nodes: self.engine().mesh().names(carried),
+            joined: self.engine().mesh().names(&joined),
             leader,
             writable: self.is_writable(),
             paused: self.turnstile().status(),

@@ -4,12 +4,12 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
-use crate::timer;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_data::{Reads, Records, Watched};
+use tombolo_platform::timer;
 
 /// The first and the longest pause before another attempt to get an element that this node has.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
@@ -24,8 +24,8 @@ pub struct KeyWatch {
     parts: Vec<(Arc<SharedTable>, Watched)>,
     /// The client's place in the lines of the keys, once it has waited.
     place: Option<Arc<Notify>>,
-    /// The number of the client's line at each key. `None` for a line of its own.
-    line: Option<u64>,
+    /// The number of the client's line at each key.
+    line: u64,
     pause: Duration,
 }
 
@@ -39,20 +39,15 @@ impl RawTable {
     /// `eventual` table, writes that have reached neither this node nor the leader are missed.
     pub fn watch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> KeyWatch {
         let mut keys: Vec<_> = keys.into_iter().map(|key| (self.part_of_key(key), key)).collect();
-        keys.sort_by_key(|(part, _)| part.fragment);
-        let parts = keys.chunk_by(|one, next| one.0.fragment == next.0.fragment).map(|some| {
+        keys.sort_by_key(|(part, _)| part.fragment());
+        let parts = keys.chunk_by(|one, next| one.0.fragment() == next.0.fragment()).map(|some| {
             let part = Arc::clone(some[0].0);
             let keys = some.iter().map(|(_, key)| *key);
             let watched =
-                part.watching(|table, _| Watched::new(table, &part.records, keys, part.now()));
+                part.watching(|table, _| Watched::new(table, part.records(), keys, part.now()));
             (part, watched)
         });
-        KeyWatch {
-            parts: parts.collect(),
-            place: None,
-            line: Some(line_of(&[])),
-            pause: FIRST_PAUSE,
-        }
+        KeyWatch { parts: parts.collect(), place: None, line: line_of(&[]), pause: FIRST_PAUSE }
     }
 }
 
@@ -67,12 +62,8 @@ impl KeyWatch {
     #[must_use]
     pub fn in_line(mut self, name: Option<&[u8]>) -> KeyWatch {
         assert!(self.place.is_none(), "the watch is in a line already");
-        self.line = name.map(line_of);
+        self.line = name.map_or_else(tombolo_platform::random, line_of);
         self
-    }
-
-    fn line(&self, place: &Arc<Notify>) -> u64 {
-        self.line.unwrap_or(Arc::as_ptr(place).addr() as u64)
     }
 
     /// Returns true if this node knows that one of the keys has changed or expired.
@@ -89,8 +80,8 @@ impl KeyWatch {
     pub fn check_decided(&self) -> Result<(), WriteError> {
         for (part, watched) in self.parts.iter().filter(|(part, _)| part.rules().has_function) {
             for key in watched.keys() {
-                if let Some(siblings) = part.records.conflict(key, part.now()) {
-                    part.records.decide(key, &siblings)?;
+                if let Some(siblings) = part.records().conflict(key, part.now()) {
+                    part.records().decide(key, &siblings)?;
                 }
             }
         }
@@ -100,7 +91,8 @@ impl KeyWatch {
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.
     pub(crate) fn condition(&self) -> Option<Reads> {
         self.parts.iter().try_fold(Reads::default(), |all, (part, watched)| {
-            let own = part.watching(|table, _| watched.condition(table, &part.records, part.now()));
+            let own =
+                part.watching(|table, _| watched.condition(table, part.records(), part.now()));
             Some(all.and(own?))
         })
     }
@@ -119,16 +111,16 @@ impl KeyWatch {
         let place = self.place.take().unwrap_or_else(|| self.join());
         let place = self.place.insert(place);
         let Some((part, _)) = self.parts.first() else { return std::future::pending().await };
-        part.running.run_until_cancelled(place.notified()).await;
+        part.access().running().run_until_cancelled(place.notified()).await;
     }
 
     fn join(&self) -> Arc<Notify> {
         let place = Arc::new(Notify::new());
         for (part, watched) in &self.parts {
             part.watching(|table, lines| {
-                watched.keys().for_each(|key| lines.join(key, self.line(&place), &place));
+                watched.keys().for_each(|key| lines.join(key, self.line, &place));
                 // A group may be gone without an arrival.
-                if watched.has_arrivals(table) || !watched.holds(&part.records, part.now()) {
+                if watched.has_arrivals(table) || !watched.holds(part.records(), part.now()) {
                     place.notify_one();
                 }
             });
@@ -162,7 +154,7 @@ impl Drop for KeyWatch {
             part.watching(|table, lines| {
                 watched.end(table);
                 if let Some(place) = &self.place {
-                    watched.keys().for_each(|key| lines.leave(key, self.line(place), place));
+                    watched.keys().for_each(|key| lines.leave(key, self.line, place));
                 }
             });
         }

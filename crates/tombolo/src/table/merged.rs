@@ -25,7 +25,7 @@ pub(crate) struct Range<'b> {
 
 impl Range<'_> {
     fn walk(self, part: &SharedTable, see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>) {
-        let Some(ordered) = part.records.ordered() else { return };
+        let Some(ordered) = part.records().ordered() else { return };
         if self.back {
             ordered.range_back(self.from, self.to, part.now(), see);
         } else {

@@ -36,10 +36,9 @@ use std::fmt;
 use std::iter::once;
 use std::ops::{ControlFlow, Deref};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Declaration, Encoding, EntryRef, Kind};
-use tombolo_data::{Aspect, Subject};
+use tombolo_data::{Aspect, Order, Subject};
 use tombolo_store::Kept;
 use tombolo_wire::MAX_RECORD;
 
@@ -146,7 +145,7 @@ impl RawTable {
 
     /// Returns the table's name.
     pub fn name(&self) -> &str {
-        &self.shared.name
+        self.shared.name()
     }
 
     /// Returns the current declaration. It can be altered while the cluster runs.
@@ -174,7 +173,7 @@ impl RawTable {
     /// Accepts writes of this node to the table also while the node's memory is full. This is for a
     /// few small records that must be changed at such a time, such as the rights of users.
     pub fn accept_writes_when_full(&self) {
-        self.shared.writes_when_full.store(true, Ordering::Relaxed);
+        self.shared.access().accept_writes_when_full();
     }
 
     /// Waits until the table takes writes.
@@ -190,7 +189,7 @@ impl RawTable {
         loop {
             // Register for the notification first, so that an opening right after the check is not
             // missed.
-            let opened = self.shared.became_writable.notified();
+            let opened = self.shared.access().changed();
             if self.is_writable() {
                 return Ok(());
             }
@@ -199,14 +198,14 @@ impl RawTable {
             }
             tokio::select! {
                 () = opened => {}
-                () = self.engine().running.cancelled() => return Err(WriteError::Stopped),
+                () = self.engine().life().ended() => return Err(WriteError::Stopped),
             }
         }
     }
 
     /// True if the table is synced with every node that is linked now.
     pub fn is_complete(&self) -> bool {
-        let fragments = self.engine().node.lock().views_of(self.name());
+        let fragments = self.engine().driver().lock().views_of(self.name());
         // The name may belong to a new table by now, while this handle refers to the dropped one.
         !self.is_withdrawn()
             && fragments.iter().all(|view| view.writable && view.missing.is_empty())
@@ -223,7 +222,7 @@ impl RawTable {
     /// `None` if the key holds no string.
     pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
         let dot = self.part(key).read(key, |entry| Some(entry?.dot))?;
-        Some(Receipt { origin: dot.origin, fragment: self.part(key).fragment, seq: dot.seq })
+        Some(Receipt { origin: dot.origin, fragment: self.part(key).fragment(), seq: dot.seq })
     }
 
     /// Returns true if the table can have collections: see [`Declaration::takes_collections`].
@@ -241,13 +240,13 @@ impl RawTable {
     /// Returns true if the table is declared `consistency=strict`.
     #[inline]
     pub fn is_strict(&self) -> bool {
-        self.shared.is_strict
+        self.shared.is_strict()
     }
 
     /// Returns true if the leader orders every write.
     #[inline]
     pub(crate) fn is_ordered(&self) -> bool {
-        self.shared.rules().is_ordered
+        self.shared.rules().needs_leader(Order::Table)
     }
 
     /// Returns the value of `key`. Its bytes are shared with the table, not copied, and stay as
@@ -292,8 +291,8 @@ impl RawTable {
     /// ```
     pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
         match self.parts() {
-            [part] => part.records.touch(keys),
-            _ => keys.into_iter().for_each(|key| self.part(key).records.touch([key])),
+            [part] => part.records().touch(keys),
+            _ => keys.into_iter().for_each(|key| self.part(key).records().touch([key])),
         }
     }
 
@@ -351,8 +350,8 @@ impl RawTable {
         self.check(records.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0))?;
         let expires = expires.map(millis_at);
         let of = |part: &SharedTable| {
-            let number = part.fragment;
-            let own = records.iter().filter(move |(key, _)| self.part(key).fragment == number);
+            let number = part.fragment();
+            let own = records.iter().filter(move |(key, _)| self.part(key).fragment() == number);
             own.map(|(key, value)| (*key, Some(*value)))
         };
         // Check before the first write, so that the memory limit refuses all records or none.
@@ -365,7 +364,8 @@ impl RawTable {
             // once.
             let prefetched = of(part).enumerate().map(|(at, record)| {
                 if at % PREFETCHED == 0 && self.fragments.is_none() {
-                    part.records.touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
+                    part.records()
+                        .touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
                 }
                 record
             });
@@ -439,7 +439,7 @@ impl RawTable {
     pub fn fingerprint(&self) -> u64 {
         let parts = self.parts().iter();
         let sums =
-            parts.map(|part| weighted(part.fragment, part.with(|table| table.fingerprint())));
+            parts.map(|part| weighted(part.fragment(), part.with(|table| table.fingerprint())));
         sums.fold(0, u64::wrapping_add)
     }
 
@@ -447,7 +447,7 @@ impl RawTable {
     /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
     pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
         for part in self.parts() {
-            part.records.for_each(part.now(), |key, entry| {
+            part.records().for_each(part.now(), |key, entry| {
                 show(part, key, entry, &mut see);
             });
         }
@@ -491,7 +491,7 @@ impl RawTable {
             if enough {
                 return number << POSITION_BITS;
             }
-            position = part.records.scan_while(position, part.now(), |key, entry| {
+            position = part.records().scan_while(position, part.now(), |key, entry| {
                 let more = see(part, key, entry);
                 enough |= more.is_break();
                 more
@@ -505,7 +505,7 @@ impl RawTable {
 
     /// Returns the kind of the table: set, ordered set or bag.
     pub fn kind(&self) -> Kind {
-        self.shared.kind
+        self.shared.kind()
     }
 
     /// Returns [`WriteError::Kind`] unless each key of the table holds a bag of objects.
@@ -525,7 +525,7 @@ impl RawTable {
             let withdrawn = self.shared.is_withdrawn();
             return Err(if withdrawn { WriteError::Withdrawn } else { WriteError::NotReady });
         }
-        if self.shared.mesh.has_ended() {
+        if self.shared.mesh().has_ended() {
             return Err(WriteError::Stopped);
         }
         if size > MAX_RECORD {

@@ -3,21 +3,21 @@
 //! A record names only a node. It is an orphan if this node had it while no process of that name
 //! was up. A running process knows best when it began, so it removes the orphans of its own name.
 
-use crate::clock::{now, steady};
+use crate::clock::now;
 use crate::engine::Engine;
-use crate::engine::presence::{LOOK, Presence};
+use crate::engine::parts::membership::presence::{self, LOOK, Presence};
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::model::record::record;
 use crate::shared::SharedTable;
 use crate::table::RawTable;
-use crate::timer::sleep;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, VersionVector};
 use tombolo_data::{Records, Transaction};
+use tombolo_platform::timer::sleep;
 use tombolo_store::Kept;
 
 /// Number of records of one step of a search.
@@ -45,7 +45,9 @@ pub(crate) fn remove(
     for part in raw.parts() {
         let cleaner =
             Cleaner { raw: raw.lend(), part: Arc::clone(part), belongs: Arc::clone(&belongs) };
-        raw.engine().runtime.spawn(part.running.clone().run_until_cancelled_owned(cleaner.run()));
+        raw.engine()
+            .runtime()
+            .spawn(part.access().running().clone().run_until_cancelled_owned(cleaner.run()));
     }
 }
 
@@ -78,8 +80,8 @@ impl Old {
             }
             Old::Before(start) => {
                 // The clock may have been set back between the two processes.
-                engine.predecessor.as_ref().is_some_and(|it| is_value_of(it.incarnation()))
-                    || entry.stamp.millis() < *start && !is_by(engine.me.incarnation())
+                engine.life().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
+                    || entry.stamp.millis() < *start && !is_by(engine.me().incarnation())
             }
         }
     }
@@ -125,10 +127,10 @@ impl Planner {
 
 /// Returns true if this node reaches most members, or half of them with the lowest name.
 fn is_majority(engine: &Engine) -> bool {
-    let others = engine.other_members();
+    let others = engine.driver().other_members();
     let (near, far): (Vec<_>, Vec<_>) =
-        others.iter().partition(|(id, _)| engine.mesh.link(*id).is_some());
-    let lowest = near.iter().map(|(_, name)| &name[..]).fold(&engine.me.name[..], Ord::min);
+        others.iter().partition(|(id, _)| engine.mesh().link(*id).is_some());
+    let lowest = near.iter().map(|(_, name)| &name[..]).fold(&engine.me().name[..], Ord::min);
     let has_lowest = far.iter().all(|(_, name)| lowest < &name[..]);
     (near.len() + 1, has_lowest) > (far.len(), false)
 }
@@ -153,8 +155,8 @@ impl Cleaner {
             let seen = Arc::clone(&planner.before.seen);
             let mut plan = planner.plan(engine, self.look());
             // A clock that is set ahead must not make later writes look older than this process.
-            start = start.min(Millis(now().0.saturating_sub(steady().since(engine.started))));
-            plan.insert(engine.me.name.clone(), Old::Before(start));
+            start = start.min(Millis(now().0.saturating_sub(engine.life().age())));
+            plan.insert(engine.me().name.clone(), Old::Before(start));
             let cause = Some(self.cause(&plan, &planner.before, &seen));
             if cause != last_cause || seen != searched && rested <= Instant::now() {
                 let work = self.sweep(Arc::new(plan)).await;
@@ -169,7 +171,7 @@ impl Cleaner {
     fn look(&self) -> Look {
         let engine = self.raw.engine();
         let seen = Arc::new(self.part.peek(|table| table.seen()));
-        Look { seen, presence: engine.presence(&engine.node.lock()) }
+        Look { seen, presence: presence::of(&engine.driver().lock(), engine.me()) }
     }
 
     /// Returns the state whose change calls for a search at once: the names of the plan, and the
@@ -182,7 +184,7 @@ impl Cleaner {
     ) -> (Vec<String>, VersionVector) {
         let up = look.presence.iter().filter(|(_, presence)| **presence == Presence::Up);
         let running: BTreeSet<_> =
-            up.map(|(id, _)| id.incarnation()).chain([self.part.me, Incarnation::LOG]).collect();
+            up.map(|(id, _)| id.incarnation()).chain([self.part.me(), Incarnation::LOG]).collect();
         let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
         (plan.keys().cloned().collect(), others.collect())
     }
@@ -196,7 +198,7 @@ impl Cleaner {
             let plan = Arc::clone(&plan);
             let begun = Instant::now();
             let search =
-                self.raw.engine().runtime.spawn_blocking(move || cleaner.search(&plan, cursor));
+                self.raw.engine().runtime().spawn_blocking(move || cleaner.search(&plan, cursor));
             let Ok((orphans, next)) = search.await else { return work };
             work += begun.elapsed();
             let orphans = Arc::new(orphans);
@@ -215,9 +217,9 @@ impl Cleaner {
     fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         let see = &mut |key: &[u8]| keys.push(key.into());
-        let next = self.part.records.scan_strings(cursor, PAGE, self.part.now(), see);
+        let next = self.part.records().scan_strings(cursor, PAGE, self.part.now(), see);
         let orphans = keys.into_iter().filter_map(|key| {
-            let siblings = self.part.records.siblings(&key, self.part.now());
+            let siblings = self.part.records().siblings(&key, self.part.now());
             let is_orphan = self.is_orphan(plan, &key, &siblings);
             is_orphan.then(|| (key, dots(&siblings)))
         });
@@ -232,16 +234,17 @@ impl Cleaner {
         if names.is_empty() {
             return false;
         }
-        let shown = match self.part.records.conflict(stored, self.part.now()) {
+        let shown = match self.part.records().conflict(stored, self.part.now()) {
             // An undecided key stays.
-            Some(all) => self.part.records.decide(stored, &all).unwrap_or(None),
+            Some(all) => self.part.records().decide(stored, &all).unwrap_or(None),
             None => self.part.get(stored).map(|kept| kept.entry().to_entry()),
         };
         let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref())) else { return false };
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);
-        engine.tasks.call("remove_when_down", Some(&self.part.name), belongs) == Ok(true)
+        engine.callbacks().tasks().call("remove_when_down", Some(self.part.name()), belongs)
+            == Ok(true)
     }
 
     /// Deletes the orphans that were not written again since the search.
@@ -250,7 +253,7 @@ impl Cleaner {
             let part = Arc::clone(&self.part);
             let found = Arc::clone(orphans);
             at.spare(move |key| {
-                found.get(key) != Some(&dots(&part.records.siblings(key, part.now())))
+                found.get(key) != Some(&dots(&part.records().siblings(key, part.now())))
             });
             orphans.keys().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
         };

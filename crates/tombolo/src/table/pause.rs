@@ -1,14 +1,12 @@
 //! Pausing a table on this node for the lifetime of a guard.
 
-use crate::engine::Engine;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::shared::turnstile::{Busy, Turnstile};
+use crate::shared::parts::turnstile::{Busy, Turnstile};
 use crate::table::RawTable;
+use std::convert::Infallible;
 use std::future::Future;
-use std::sync::Arc;
 use tokio::sync::SemaphorePermit;
-use tombolo_core::TableId;
 
 /// Guard that keeps a table paused on this node until it is dropped; see [`RawTable::pause`].
 #[must_use = "the table moves again as soon as the guard is dropped"]
@@ -22,8 +20,10 @@ impl Drop for PauseGuard {
     fn drop(&mut self) {
         let table = &self.table;
         table.turnstile().open(|| {
+            let engine = table.engine();
             for part in table.parts() {
-                table.engine().unpause(part.id);
+                let Ok(()) =
+                    engine.command::<Infallible>(|node, now| Ok(node.unpause(now, part.id())));
             }
         });
     }
@@ -75,7 +75,7 @@ impl RawTable {
     pub fn pause(&self) -> PauseGuard {
         self.turnstile().close(|| {
             for part in self.parts() {
-                self.engine().pause(part.id);
+                self.engine().driver().lock().pause(part.id());
             }
         });
         PauseGuard { table: self.clone() }
@@ -131,9 +131,7 @@ impl RawTable {
     async fn stand_in_line<'t>(&self, turnstile: &'t Turnstile) -> Result<Turn<'t>, WriteError> {
         // Count this writer as waiting now, so that later writers queue behind it.
         let busy = Busy::new(turnstile);
-        let permit = self.while_running(turnstile.line.acquire()).await?;
-        // The semaphore is never closed, so this error does not occur.
-        let permit = permit.map_err(|_| WriteError::Stopped)?;
+        let permit = self.while_running(turnstile.first_in_line()).await?;
         self.while_running(turnstile.no_guard()).await?;
         Ok(Turn { turnstile, _place: Some((permit, busy)) })
     }
@@ -174,7 +172,7 @@ impl RawTable {
             // Prefer a completed wait, even if the node stops at the same moment.
             biased;
             done = wait => Ok(done),
-            () = self.shared.running.cancelled() => {
+            () = self.shared.access().running().cancelled() => {
                 Err(if self.is_withdrawn() { WriteError::Withdrawn } else { WriteError::Stopped })
             }
         }
@@ -182,18 +180,6 @@ impl RawTable {
 
     pub(crate) fn turnstile(&self) -> &Turnstile {
         // All fragments pause together, so they share the queue of the fragment with the empty key.
-        &self.part(b"").turnstile
-    }
-}
-
-impl Engine {
-    fn pause(&self, table: TableId) {
-        self.node.lock().pause(table);
-    }
-
-    fn unpause(self: &Arc<Self>, table: TableId) {
-        let asked: Result<(), std::convert::Infallible> =
-            self.command(|node, now| Ok(node.unpause(now, table)));
-        let Ok(()) = asked;
+        self.part(b"").access().turnstile()
     }
 }

@@ -7,7 +7,6 @@ use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::strays::{Stray, Strays, Taken, Taker};
 use crate::table::RawTable;
-use crate::timer;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,6 +15,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, SystemTime};
 use tombolo_core::Refused;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
+use tombolo_platform::timer;
 
 /// Time limit of one attempt to put a value back, and the pause before the next one.
 const ATTEMPT: Duration = Duration::from_secs(5);
@@ -72,7 +72,7 @@ impl Taker for UnderWay {
         let table = self.table.clone();
         let strays = Arc::clone(&table.handle.strays);
         let op = AtomicOp::new(&self.ops[0].key[..], self.ops[0].edit.clone());
-        let (stray, mut result) = strays.add(table.shared.id, op);
+        let (stray, mut result) = strays.add(table.shared.id(), op);
         drop(pending);
         caller.wake();
         let expires = self.expires;
@@ -113,7 +113,7 @@ impl RawTable {
         if self.guard().is_some() && is_undoable(op) {
             return None;
         }
-        Some(self.handle.strays.inherit(self.shared.id, op).await?.bytes)
+        Some(self.handle.strays.inherit(self.shared.id(), op).await?.bytes)
     }
 
     /// Does the same as [`RawTable::first_result`], for a first operation that takes something from

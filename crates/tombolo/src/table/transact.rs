@@ -7,12 +7,12 @@ use crate::shared::SharedTable;
 use crate::shared::fragment::Fragments;
 use crate::table::RawTable;
 use crate::table::key_watch::KeyWatch;
-use crate::timer;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::Refused;
 use tombolo_data::{self as data, AtomicOp, AtomicResult, Draft, Order, Reads, Transaction};
+use tombolo_platform::timer;
 
 /// A call of a procedure, for [`RawTable::call`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,8 +25,9 @@ pub struct Call<'a> {
     pub argument: &'a [u8],
     /// True if the procedure may block or take long. It then runs on a thread of its own, within
     /// the [budget of clients](crate::raw::Account). If it does not use its transaction for five
-    /// times the silence timeout, the leader gives it up with [`Refused::Overdue`], and steps down
-    /// until it returns. Otherwise it runs under the table's lock, on a thread that serves links.
+    /// times the silence timeout, the leader gives it up with [`Refused::Overdue`]. Unless the
+    /// table is strict, it also steps down until the procedure returns. A procedure that is not
+    /// long runs on a thread that serves links, and holds up the table's writers.
     pub long: bool,
     /// Keys of this table that must not have changed, or the call gets [`Refused::Changed`].
     pub unless_changed: &'a [&'a KeyWatch],
@@ -44,8 +45,33 @@ impl RawTable {
     #[inline]
     pub fn look<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
         let Some(parts) = &self.fragments else { return self.shared.look(look) };
-        let readers: Vec<_> = parts.iter().map(|part| part.records.clone()).collect();
+        let readers: Vec<_> = parts.iter().map(|part| part.records().clone()).collect();
         look(&mut Transaction::new(&Fragments::all(&readers), self.shared.reading()))
+    }
+
+    /// Does the same as [`RawTable::look`], and passes the [barrier](RawTable::barrier) of a strict
+    /// table first. So the read is linearizable there. Other tables are read at once.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] if this node has had no leader for `timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn look_latest<R>(
+        &self,
+        timeout: Duration,
+        mut look: impl FnMut(&mut Transaction<'_>) -> R,
+    ) -> Result<R, WriteError> {
+        loop {
+            let reloads = self.reloads();
+            self.barrier(timeout).await?;
+            let seen = self.look(&mut look);
+            if self.reloads() == reloads {
+                return Ok(seen);
+            }
+        }
     }
 
     /// Does the same as [`RawTable::look`], for a `look` that may take long. Call it on a thread
@@ -146,10 +172,10 @@ impl RawTable {
         let part = self.part(key);
         unless_changed.iter().try_for_each(|watch| watch.check_decided())?;
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
-        let is_known = self.engine().procedures.find(procedure).is_some();
+        let is_known = self.engine().procedures().find(procedure).is_some();
         if is_known && !long && unless_changed.is_empty() && !part.rules().has_function {
             let run = |at: &mut Transaction<'_>| {
-                Ok::<_, WriteError>(self.engine().run_procedure(part, &plain, None, at)?)
+                Ok::<_, WriteError>(self.engine().procedures().run(part, &plain, None, at)?)
             };
             if let Some((acked, answer)) =
                 self.try_here(part, Order::Leader, ack, timeout, run).await?
@@ -167,11 +193,29 @@ impl RawTable {
         loop {
             self.barrier(timeout).await?;
             let call = data::Call { condition: condition()?, ..plain.clone() }.encode();
-            let proposed = self.engine().propose(part, self.guard().cloned(), call).await?;
+            let proposed = self.propose_call(part, call).await?;
             if let Some((acked, answer)) = self.submit(part, proposed, ack, timeout, begun).await? {
                 return Ok((acked, answer.into()));
             }
         }
+    }
+
+    /// Runs an encoded call on a blocking thread, in place of the leader. The result is that of
+    /// [`SharedTable::propose`].
+    async fn propose_call(
+        &self,
+        part: &Arc<SharedTable>,
+        encoded: Arc<[u8]>,
+    ) -> Result<(Draft, Result<Vec<u8>, WriteError>), WriteError> {
+        let procedures = Arc::clone(self.engine().procedures());
+        let guard = self.guard().cloned();
+        let part = Arc::clone(part);
+        let propose = move || {
+            let call = data::Call::decode(&encoded).expect("this node has encoded the call");
+            let run = |at: &mut Transaction<'_>, _: &[u8]| procedures.run(&part, &call, None, at);
+            part.propose(guard.as_ref(), |transaction| Ok(call.run(transaction, &run)?))
+        };
+        self.engine().runtime().spawn_blocking(propose).await.unwrap_or(Err(WriteError::Stopped))
     }
 
     /// Runs a transaction that the leader of the island orders among all its other requests.
@@ -282,12 +326,11 @@ impl RawTable {
             // Any error will do that keeps the transaction from its commit.
             run(at).map_err(|error| failure = Some(error)).or(Err(WriteError::Stopped))
         });
-        let is_leaders = order == Order::Leader || part.rules().is_ordered;
         let (receipt, result) = match done {
             Ok(done) => done,
             Err(WriteError::NotLeader) => return Ok(None),
             // Requests wait for the end of a pause.
-            Err(WriteError::Paused) if is_leaders => return Ok(None),
+            Err(WriteError::Paused) if part.rules().needs_leader(order) => return Ok(None),
             Err(WriteError::Undecided) => return Err(WriteError::Undecided.into()),
             Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
         };

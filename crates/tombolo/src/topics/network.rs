@@ -6,12 +6,13 @@ use super::peer::{FORGOTTEN_AFTER, Peer};
 use super::routes::{PROCESSES, Routes};
 use super::{Inboxes, Topics, subscribers_frame};
 use crate::mesh::link::Link;
-use crate::timer;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tombolo_core::Incarnation;
+use tombolo_platform::timer;
 use tombolo_wire::{Frame, LENGTH_BYTES};
 
 /// Interval of the upkeep while there is any.

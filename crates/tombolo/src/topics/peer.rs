@@ -9,8 +9,9 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tombolo_wire::Subscribers;
 
 /// Time after which a process that is out of reach is forgotten.

@@ -2,7 +2,6 @@
 
 use super::{Inbox, Published, SubscribeError, Topics};
 use crate::model::debug_as;
-use crate::timer;
 use futures_core::Stream;
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -10,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tombolo_platform::timer;
 
 /// Time limit of [`Subscriber::settled`] for a peer that does not answer.
 const SETTLING: Duration = Duration::from_secs(15);

@@ -308,7 +308,7 @@ where
             };
             // Without `lazy` the leader has to confirm the value, because this copy may be
             // outdated. So it has if the value may stand in for undecided siblings.
-            if same && lazy && self.raw.part(&key).records.conflict(&key, now()).is_none() {
+            if same && lazy && self.raw.part(&key).records().conflict(&key, now()).is_none() {
                 return Ok((new, false));
             }
             // The leader writes only if the key still holds the value that `change` was given.

@@ -7,13 +7,13 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
-use crate::timer::timeout;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_data::Expiry;
+use tombolo_platform::timer::timeout;
 use tombolo_store::Spot;
 
 /// Options of a write: acknowledgements, timeout and expiry.
@@ -268,7 +268,7 @@ impl<R> One<R> {
         rest: impl FnOnce() -> Result<R, EncodeError>,
     ) -> Result<One<R>, EncodeError> {
         let key = key?;
-        let spot = raw.part(&key).records.approach(&key);
+        let spot = raw.part(&key).records().approach(&key);
         Ok(One { rest: rest()?, key, spot })
     }
 }
@@ -284,7 +284,7 @@ impl One<()> {
 
 impl<R> Writes for One<R> {
     fn arrive(&self, raw: &RawTable) {
-        raw.part(&self.key).records.arrive(self.spot);
+        raw.part(&self.key).records().arrive(self.spot);
     }
 }
 

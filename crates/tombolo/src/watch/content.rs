@@ -62,10 +62,10 @@ impl Content {
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
             table.read(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
-            let members = stored::members(&table.records, only, table.now());
+            let members = stored::members(table.records(), only, table.now());
             members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
             None
-        } else if table.records.ordered().is_some() {
+        } else if table.records().ordered().is_some() {
             self.range(table, span, &mut see)
         } else {
             self.scan(table, span, &mut see)
@@ -90,7 +90,7 @@ impl Content {
         let to = span.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut read = Read::default();
         let mut last = None;
-        table.records.ordered()?.range(from, to, table.now(), |key, entry| {
+        table.records().ordered()?.range(from, to, table.now(), |key, entry| {
             see(key, entry);
             if read.count(key, entry).is_continue() {
                 return ControlFlow::Continue(());
@@ -111,7 +111,7 @@ impl Content {
         let from = if let At::Cursor(cursor) = self.at { cursor } else { 0 };
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
-        let next = table.records.scan_while(from, table.now(), |key, entry| {
+        let next = table.records().scan_while(from, table.now(), |key, entry| {
             if span.has(key) {
                 table.fold(key, entry, &mut *see);
             }

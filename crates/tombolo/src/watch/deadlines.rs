@@ -2,13 +2,13 @@
 
 use super::WatchEvent;
 
-use crate::timer::sleep;
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, Sleep};
+use tombolo_platform::timer::sleep;
 
 /// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);

@@ -91,7 +91,7 @@ impl Watch {
         };
         let span = Span::new(filter, shape != Shape::Values);
         let place = |table: &Arc<SharedTable>| {
-            let inbox = table.hub.register(table, &span, &engine.runtime);
+            let inbox = table.hub().register(table, &span, engine.runtime());
             Place { table: Arc::clone(table), inbox, read: 0, told: 0 }
         };
         let places: Vec<Place> = raw.parts().iter().map(place).collect();
@@ -104,7 +104,7 @@ impl Watch {
             content: None,
             changes: VecDeque::new(),
             deadlines: None,
-            ended: Box::pin(raw.shared.running.clone().cancelled_owned()),
+            ended: Box::pin(raw.shared.access().running().clone().cancelled_owned()),
         };
         match start {
             Start::Content | Start::Now => watch.begin(),
@@ -141,7 +141,7 @@ impl Watch {
         }
         for place in &mut self.places {
             // Skip the changes that the filter left out, because the feed may have dropped them.
-            place.read = place.table.hub.reach(&place.inbox, place.read);
+            place.read = place.table.hub().reach(&place.inbox, place.read);
             place.inbox.fall_behind();
         }
         self.poll(context)
@@ -157,7 +157,7 @@ impl Watch {
             numbers = (0..self.places.len()).map(|index| self.reach(index)).collect();
         }
         let first = &self.places[0].table;
-        Cursor { process: first.me, table: first.id, numbers }
+        Cursor { process: first.me(), table: first.id(), numbers }
     }
 
     /// Returns the bytes of the keys and values that the watch keeps until they are taken.
@@ -177,12 +177,12 @@ impl Watch {
             // Changes that were read and not taken yet must come again after the cursor.
             return place.told;
         }
-        place.table.hub.reach(&place.inbox, place.read)
+        place.table.hub().reach(&place.inbox, place.read)
     }
 
     fn goes_on_from(&mut self, cursor: &Cursor) -> bool {
         let first = &self.places[0].table;
-        let mine = cursor.process == first.me && cursor.table == first.id;
+        let mine = cursor.process == first.me() && cursor.table == first.id();
         // A cursor from before the first `Current` has no numbers.
         if !mine || cursor.numbers.len() != self.places.len() {
             return false;
@@ -316,7 +316,7 @@ impl Watch {
                     // Unlike the inbox, the feed has the changes of all keys.
                     let wanted = found.into_iter().filter(|change| span.has(&change.key));
                     changes.extend(wanted.map(|change| (index, change)));
-                    place.table.hub.join(&place.inbox, place.read);
+                    place.table.hub().join(&place.inbox, place.read);
                 }
             }
             looked = Looked::Progress;
@@ -336,7 +336,7 @@ impl Stream for Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         for place in &self.places {
-            place.table.hub.remove(&self.span, &place.inbox);
+            place.table.hub().remove(&self.span, &place.inbox);
         }
     }
 }
@@ -361,7 +361,7 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
     if change.contested {
         // The key has siblings. The policy is asked here, where a slow resolver delays only this
         // watch.
-        seen = table.records.read(
+        seen = table.records().read(
             &change.key,
             || table.now(),
             |entry| entry.and_then(|entry| Some((entry.value?.into(), entry.expires))),
@@ -387,7 +387,7 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
 fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
-    let sums = table.records.collection(key, table.now());
+    let sums = table.records().collection(key, table.now());
     let sums = sums.filter(|found| found.of() == Some(CollectionType::Counter));
     // A change of an increment record yields an event even if the number no longer exists.
     if sums.is_none() && increments_of.is_none() {
@@ -399,7 +399,7 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     // A number is new if one record alone holds all its increments, and nobody has set it.
     let is_new = change.kind == ChangeKind::Insert
         && sums.is_some_and(|sums| sums.count() == 1)
-        && table.records.get(key, || table.now()).is_none();
+        && table.records().get(key, || table.now()).is_none();
     let key = key.into();
     Some(match shown {
         Some((value, expires)) if is_new => WatchEvent::Insert { key, value, expires },

@@ -4,8 +4,9 @@ use crate::common::{PATIENCE, builder, cluster, cut_apart, equal, heal_all, star
 use std::ops::{Bound, ControlFlow};
 use std::time::{Duration, UNIX_EPOCH};
 use tombolo::{Ack, Declaration, Kind, Node, NodeEvent};
+use tombolo_world::{apply, simulated};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
     let (nodes, tables) = cluster(3).await;
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
@@ -21,7 +22,7 @@ async fn a_receipt_is_waited_for_until_every_member_has_the_write() {
     tables[0].acknowledged(alone, Ack::Stable, PATIENCE).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     let (nodes, tables) = cluster(3).await;
     for number in 0..50u32 {
@@ -50,7 +51,7 @@ async fn a_table_reports_convergence_or_the_members_that_are_behind() {
     assert_eq!(tables[0].digest(UNIX_EPOCH), tables[2].digest(UNIX_EPOCH));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     // The rate limit makes the join last long enough to be observed.
     let slow = |name: &'static str| builder(name).sync_rate(500_000);
@@ -93,7 +94,7 @@ async fn a_throttled_join_reports_progress_and_takes_parts_from_every_peer() {
     assert_eq!(tokio::time::timeout(PATIENCE, complete).await.unwrap(), "t");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
     let (nodes, tables) = cluster(2).await;
     for key in [b"a", b"b", b"c"] {
@@ -119,7 +120,7 @@ async fn the_status_counts_the_records_that_a_sync_added_and_removed() {
     assert_eq!((sync(&nodes[0]).brought, sync(&nodes[0]).conflicts), (2, 0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn ordered_tables_are_read_in_order_on_every_node() {
     let (nodes, sets) = cluster(2).await;
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };

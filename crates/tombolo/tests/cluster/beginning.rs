@@ -1,6 +1,8 @@
 //! Nodes that join a cluster or begin one, and serve no client before.
 
-use crate::common::{PATIENCE, builder, start, tables, until, value, whole};
+use crate::common::{
+    PATIENCE, builder, free_address, silent_port, start, tables, until, value, whole,
+};
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -8,14 +10,10 @@ use std::time::Duration;
 use tombolo::discovery::{Discovery, DiscoveryError, File, Found};
 use tombolo::status::Verdict;
 use tombolo::{Declaration, Node};
+use tombolo_world::{apply, simulated};
 
 /// Long enough for a node that wrongly begins a cluster to do so.
 const MOMENT: Duration = Duration::from_millis(500);
-
-/// Returns an address of this machine that is free at present.
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
 
 /// Fails unless the node has not joined, serves no table, and names `cause`.
 async fn waits(node: &Node, cause: &str) {
@@ -30,7 +28,7 @@ async fn waits(node: &Node, cause: &str) {
     assert!(status.missing.iter().any(|one| one.contains(cause)), "{:?}", status.missing);
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_node_that_is_refused_serves_nobody_and_names_the_reason() {
     let first = start("n1", &[]).await;
     first.wait_for_ready(PATIENCE).await.unwrap();
@@ -39,7 +37,7 @@ async fn a_node_that_is_refused_serves_nobody_and_names_the_reason() {
     waits(&second, "secret").await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_table_fails_with_the_reason_of_a_refusal_that_will_not_pass() {
     let first = builder("n1").secret("right").start().await.unwrap();
     let wrong = [
@@ -83,7 +81,7 @@ impl Discovery for EmptyAtFirst {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn an_empty_list_of_nodes_begins_a_cluster_only_after_the_stated_wait() {
     let first = start("n1", &[]).await;
     first.table::<u8, u8>("t").await.unwrap().insert(&1, &2).await.unwrap();
@@ -106,9 +104,9 @@ async fn a_node_can_start_at_the_address_of_one_that_has_just_left() {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_peer_that_takes_connections_and_says_nothing_holds_up_a_beginning() {
-    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let frozen = silent_port();
     let address = frozen.local_addr().unwrap().to_string();
     let node = builder("n1").join([address.clone()]).begin_after(Duration::from_millis(100));
     let node = node.start().await.unwrap();
@@ -137,7 +135,7 @@ impl Discovery for Late {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_node_whose_discovery_fails_waits_and_is_ready_with_every_record() {
     let first = start("n1", &[]).await;
     let shared = tables(std::slice::from_ref(&first), "t").await;
@@ -178,12 +176,12 @@ impl Discovery for Registry {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_registry_that_names_the_node_itself_first_begins_no_cluster() {
     let first = start("n1", &[]).await;
     let shared = tables(std::slice::from_ref(&first), "t").await;
     shared[0].insert(b"lock", b"held", None).unwrap();
-    let own = free_address();
+    let own = free_address().to_string();
     let others = vec![first.status().address];
     let registry = Registry { own: own.clone(), others, answers: 0 };
     let second = Node::builder().name("n2").listen(own.parse().unwrap()).discovery(registry);
@@ -193,9 +191,9 @@ async fn a_registry_that_names_the_node_itself_first_begins_no_cluster() {
     assert_eq!(lock.as_deref(), Some(&b"held"[..]));
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn nodes_that_start_together_begin_one_cluster() {
-    let addresses: Vec<String> = (0..3).map(|_| free_address()).collect();
+    let addresses: Vec<String> = (0..3).map(|_| free_address().to_string()).collect();
     let mut starting = tokio::task::JoinSet::new();
     for (number, address) in addresses.iter().enumerate() {
         let node = Node::builder().name(&format!("n{number}")).listen(address.parse().unwrap());
@@ -211,7 +209,7 @@ async fn nodes_that_start_together_begin_one_cluster() {
     whole(&nodes).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_cluster_of_an_expected_size_begins_when_all_are_there() {
     let first = builder("n1").expect(2).start().await.unwrap();
     waits(&first, "1 of 2 expected nodes").await;
@@ -224,9 +222,9 @@ async fn a_cluster_of_an_expected_size_begins_when_all_are_there() {
     third.wait_for_ready(PATIENCE).await.unwrap();
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn an_operator_begins_a_cluster_where_somebody_says_nothing() {
-    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
+    let frozen = silent_port();
     let address = frozen.local_addr().unwrap().to_string();
     let node = builder("n1").join([address]).begin().start().await.unwrap();
     node.wait_for_ready(2 * PATIENCE).await.unwrap();
@@ -259,7 +257,7 @@ async fn connections_that_say_nothing_keep_no_peer_out() {
     assert_eq!(silent.len(), 400);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_node_that_has_joined_is_not_ready_without_a_required_table() {
     let node = builder("n1").start().await.unwrap();
     node.wait_for_ready(PATIENCE).await.unwrap();

@@ -6,6 +6,7 @@ use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 use tombolo::raw::{Call, Transaction, TransactionError};
 use tombolo::{Ack, Consistency, Database, WriteError};
+use tombolo_world::{apply, simulated};
 
 /// Writes counters and sets that expire at once, and counters that are deleted.
 async fn leave_remains(database: &Database) {
@@ -33,7 +34,7 @@ async fn leave_remains(database: &Database) {
     assert!(!database.raw().is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn expired_collections_and_deleted_counters_are_freed() {
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
         let (_nodes, databases) = pair(consistency).await;
@@ -42,7 +43,7 @@ async fn expired_collections_and_deleted_counters_are_freed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_database_that_never_had_a_leader_frees_its_deleted_counters() {
     let (_nodes, databases) = pair(Consistency::Eventual).await;
     databases[1].counter("k").add(1).await.unwrap();
@@ -62,7 +63,7 @@ async fn write_until_freed(write: fn(&mut Transaction<'_>) -> Result<(), Transac
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_counter_that_expires_again_and_again_is_freed_meanwhile() {
     write_until_freed(|at| match at.add(b"k", 1)? {
         1 => at.set_expiry(b"k", Some(at.now() + Duration::from_millis(40))),
@@ -71,7 +72,7 @@ async fn a_counter_that_expires_again_and_again_is_freed_meanwhile() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
     let (_nodes, [leader, _follower]) = pair(Consistency::Eventual).await;
     for _ in 0..100 {
@@ -85,7 +86,7 @@ async fn a_counter_that_is_deleted_again_and_again_leaves_nothing() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_rollback_keeps_the_members_that_follow_the_delete_of_a_large_collection() {
     let (_nodes, [node, _other]) = pair(Consistency::Eventual).await;
     let fill = |at: &mut Transaction<'_>| {
@@ -125,7 +126,7 @@ async fn long_calls_do_not_hold_up_the_upkeep() {
     answer.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_members_of_the_losing_type_reach_the_ledger() {
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
         let (nodes, [a, b]) = pair(consistency).await;

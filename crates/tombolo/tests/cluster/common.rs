@@ -1,10 +1,13 @@
 //! Helpers that start nodes and wait for conditions.
 
+use std::net::SocketAddr;
 use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tombolo::raw::{Order, RawTable, Transaction, TransactionError};
 use tombolo::status::Verdict;
 use tombolo::{Ack, Declaration, Node, NodeBuilder, Receipt, WriteError};
+use tombolo_platform::net::Listener;
 
 pub fn builder(name: &str) -> NodeBuilder {
     Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap())
@@ -130,4 +133,14 @@ pub async fn write(table: &RawTable, key: &[u8], new: &[u8]) -> Receipt {
     let receipt = table.insert(key, new, None).unwrap();
     table.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     receipt
+}
+
+/// Opens a port on the platform of the test. Nobody accepts its connections.
+pub fn silent_port() -> Listener {
+    tombolo_platform::current().listen("127.0.0.1:0".parse().unwrap()).unwrap()
+}
+
+/// Returns an address at which nobody listens.
+pub fn free_address() -> SocketAddr {
+    silent_port().local_addr().unwrap()
 }

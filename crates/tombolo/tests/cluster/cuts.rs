@@ -3,6 +3,7 @@
 use crate::common::{PATIENCE, cluster, equal, heal_all, until, value, whole};
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, RawTable};
 use tombolo::{Ack, Node};
+use tombolo_world::{apply, simulated};
 
 /// Adds 1 to a counter. Returns the sum, which the node must show at once.
 async fn count(table: &RawTable, ack: Ack) -> u64 {
@@ -27,7 +28,7 @@ async fn leave_only(nodes: &[Node], links: &[(usize, usize)]) {
     until("the links are cut", || ends() == 2 * links.len()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn connected_nodes_count_in_one_order_whatever_links_are_cut() {
     let (nodes, tables) = cluster(4).await;
     let line = [(0, 1), (1, 2), (2, 3)];
@@ -62,7 +63,7 @@ async fn thousands_of_callers_wait_at_once() {
     assert!(sums.into_iter().eq(1..=5_000));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_preferred_node_leads_whatever_its_name() {
     let (nodes, tables) = cluster(3).await;
     count(&tables[0], Ack::All).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::status::Verdict;
 use tombolo::{Ack, CreateError, Declaration, Kind, Node, Policy};
+use tombolo_world::{apply, simulated};
 
 fn of_kind(kind: Kind) -> Declaration {
     Declaration { kind, ..Declaration::default() }
@@ -29,7 +30,7 @@ async fn race(nodes: &[Node], name: &str, declared: [Declaration; 2]) -> RawTabl
     table
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_told() {
     let (nodes, _) = cluster(3).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
@@ -55,7 +56,7 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
 }
 
 /// Two islands have tables with the same name that can never merge.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
     let one = start("n1", &[]).await;
     let other = start("n2", &[&one]).await;
@@ -83,7 +84,7 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
     assert_eq!(value(&ordered, b"k").as_deref(), Some(&b"ordered"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     let node = start("n1", &[]).await;
     node.table::<u8, u8>("t").await.unwrap();
@@ -118,7 +119,7 @@ async fn the_first_write_after_a_race_of_kinds_waits_for_every_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
     let (nodes, _) = cluster(2).await;
     cut_apart(&nodes[..1], &nodes[1..]);

@@ -1,14 +1,14 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
 use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, until, whole};
-use std::sync::mpsc;
 use std::time::Duration;
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tombolo::raw::Call;
 use tombolo::{
     Ack, Consistency, Database, Declaration, Departure, Kind, Map, Node, NodeBuilder, OwnerDown,
     Policy, Table, WriteError,
 };
+use tombolo_world::{apply, simulated};
 
 type Sessions = Table<String, u32>;
 
@@ -48,15 +48,16 @@ struct Hooked {
     nodes: Vec<Node>,
     tables: Vec<Sessions>,
     /// Lets the hook remove, when it is dropped.
-    gate: mpsc::Sender<()>,
+    gate: UnboundedSender<()>,
 }
 
 async fn hooked(consistency: Consistency) -> Hooked {
-    let (gate, opened) = mpsc::channel::<()>();
+    let (gate, opened) = unbounded_channel::<()>();
+    let opened = tokio::sync::Mutex::new(opened);
     let declaration = move || Declaration { consistency, ..Declaration::default() };
     let first = start("n1", &[]).await;
     let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
-        let _ = opened.recv();
+        let _ = opened.lock().await.recv().await;
         if down.name() != "n3" {
             return;
         }
@@ -86,7 +87,7 @@ async fn returns_first(Hooked { nodes, tables, gate }: Hooked) {
     assert!(nodes[1].status().faults.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
         let mut hooked = hooked(consistency).await;
@@ -99,7 +100,7 @@ async fn a_slow_hook_spares_what_a_restarted_node_wrote() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_slow_hook_spares_what_a_node_wrote_after_a_healed_cut() {
     let hooked = hooked(Consistency::Eventual).await;
     cut_apart(&hooked.nodes[..2], &hooked.nodes[2..]);
@@ -109,7 +110,7 @@ async fn a_slow_hook_spares_what_a_node_wrote_after_a_healed_cut() {
 }
 
 /// The last writer wins in this table, and the removal is the later write.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
     let Hooked { nodes, tables, gate } = hooked(Consistency::Eventual).await;
     cut_apart(&nodes[..2], &nodes[2..]);
@@ -121,7 +122,7 @@ async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
     all_have(&tables, &["n3/again", "n3/old"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
     let mut nodes = three().await;
     let mut tables = open(&nodes, &Declaration::default()).await;
@@ -139,7 +140,7 @@ async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
     assert!(!rooms.contains_object("hall", "n3"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
     let nodes = three().await;
     let tables = open(&nodes, &Declaration::default()).await;
@@ -155,7 +156,7 @@ async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
     all_have(&tables, &["n1", "n2", "n3/new"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
     let mut nodes = three().await;
     let hiding = Declaration {
@@ -178,7 +179,7 @@ async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
     until("the hall is empty", || !rooms[0].contains("hall")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_two_equal_sides_only_one_removes() {
     let first = start("n1", &[]).await;
     let nodes = [start("n2", &[&first]).await, first];
@@ -196,11 +197,12 @@ async fn of_two_equal_sides_only_one_removes() {
     all_have(&tables, &["n1"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
-    let (gate, opened) = mpsc::channel();
+    let (gate, opened) = unbounded_channel();
+    let opened = tokio::sync::Mutex::new(opened);
     let first = builder("n1").on_node_down(async move |down| {
-        let Ok(()) = opened.recv() else { return };
+        let Some(()) = opened.lock().await.recv().await else { return };
         let jobs = down.guarded().database("jobs").await.unwrap();
         let [taken, queue] = ["taken", "queue"].map(|key| jobs.list::<String>(key));
         while taken.move_front_to(&queue).await.unwrap().is_some() {}
@@ -231,12 +233,13 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
 }
 
 /// The hook's node leads in one round, and follows in the other.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_return() {
     for (hooked, other, long) in [("n1", "n2", true), ("n2", "n1", false)] {
-        let (gate, opened) = mpsc::channel();
+        let (gate, opened) = unbounded_channel();
+        let opened = tokio::sync::Mutex::new(opened);
         let first = builder(hooked).on_node_down(async move |down| {
-            let Ok(()) = opened.recv() else { return };
+            let Some(()) = opened.lock().await.recv().await else { return };
             let table = down.guarded().raw_table("homes").unwrap();
             let call = Call { procedure: "clear", long, ..Call::default() };
             table.call(call, Ack::All, PATIENCE).await.unwrap();
@@ -298,7 +301,7 @@ async fn passing_on(node: NodeBuilder) -> (Node, UnboundedReceiver<Departure>) {
     (node.on_node_down(async move |down| drop(tell.send(down))).start().await.unwrap(), told)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
     for (name, consistency) in
         [("n1", Consistency::Eventual), ("n1", Consistency::Ordered), ("n3", Consistency::Ordered)]
@@ -329,7 +332,7 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet() {
     let (first, mut told) = passing_on(builder("n1")).await;
     let nodes = [start("n2", &[&first]).await, first];
@@ -361,7 +364,7 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     until("both agree", || holds("old", 0) && holds("again", 2)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
     let union = |node: NodeBuilder| {
         node.resolver_of("union", |_: &String, all: Vec<u32>| all.into_iter().reduce(|a, b| a | b))
@@ -383,7 +386,7 @@ async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
     assert_eq!(tables[0].get("k"), Ok(Some(3)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
     let daemon = start("n1", &[]).await;
     drop(start("app", &[&daemon]).await);
@@ -393,7 +396,7 @@ async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
     assert_eq!(down.name(), "app");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
     let nodes = three().await;
     let tables = open(&nodes, &Declaration::default()).await;
@@ -454,7 +457,7 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn records_of_ended_processes_do_not_return_from_snapshots() {
     tokio::join!(
         power_cut(Declaration::default(), true),

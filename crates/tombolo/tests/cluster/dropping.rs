@@ -5,12 +5,13 @@ use std::sync::Arc;
 use tombolo::admin::AdminError;
 use tombolo::raw::{AtomicOp, Edit, Expect, Expiry, Filter};
 use tombolo::{Ack, Declaration, Node, WatchEvent, WriteError};
+use tombolo_world::{apply, simulated};
 
 fn lacks(node: &Node, name: &str) -> bool {
     node.raw_table(name).is_none() && node.status().tables.iter().all(|table| table.name != name)
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     let (nodes, before) = cluster(3).await;
     before[0].insert(b"k", &[7; 100_000], None).unwrap();
@@ -35,7 +36,7 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     anew[1].write_atomic(op, Ack::All, PATIENCE).await.unwrap();
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
     let (nodes, tables) = cluster(1).await;
     let mut slow = tables[0].watch_changes(Filter::All);
@@ -53,7 +54,7 @@ async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
     assert_eq!(slow.next().await, None);
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_table_with_fragments_is_dropped_whole() {
     let (nodes, _) = cluster(2).await;
     let spread = Declaration { fragments: 4, ..Declaration::default() };
@@ -70,7 +71,7 @@ async fn a_table_with_fragments_is_dropped_whole() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     let dir = tempfile::tempdir().unwrap();
     // Only `Node::leave` writes snapshots.

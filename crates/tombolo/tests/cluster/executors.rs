@@ -116,6 +116,7 @@ fn call_raw(db: &Database) {
     let raw = db.raw();
     let op = || AtomicOp::new("raw", Edit::Add(1));
     each!(raw.writable(), raw.decongested(), raw.unpaused(), raw.barrier(SHORT));
+    each!(raw.look_latest(SHORT, |_| ()));
     each!(raw.write(&[op()], Ack::All, SHORT), raw.write_atomic(op(), Ack::All, SHORT));
     each!(raw.call(Call::default(), Ack::All, SHORT), raw.undo("0", Ack::All, SHORT));
     each!(raw.resolve(b"key", Choice::Value(b"1"), Ack::All, SHORT));

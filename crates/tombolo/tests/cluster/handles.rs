@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tombolo::{Ack, Consistency, Declaration, WriteError};
+use tombolo_world::{apply, simulated};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -18,7 +19,7 @@ struct Job {
     id: u32,
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_write_gives_a_key_of_any_type_its_expiry_only_once() {
     let (_nodes, [_, b]) = pair(Consistency::Ordered).await;
     macro_rules! check {
@@ -41,7 +42,7 @@ async fn a_write_gives_a_key_of_any_type_its_expiry_only_once() {
     check!(b.list::<Job>("k"), push_back(&Job { id: 1 }));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_sorted_set_has_ranks_and_ranges_from_both_ends() {
     let (_nodes, [a, b]) = pair(Consistency::Ordered).await;
     for player in 0..300 {
@@ -80,7 +81,7 @@ async fn waiting_workers_on_all_nodes_get_each_element_once() {
     assert_eq!(jobs.wait_pop_front(Duration::from_millis(20)).await, Ok(None));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_element_of_another_type_is_handed_over_and_blocks_no_queue() {
     let (_nodes, [a, b]) = pair(Consistency::Eventual).await;
     a.list::<String>("jobs").push_back("odd").await.unwrap();
@@ -95,7 +96,7 @@ async fn an_element_of_another_type_is_handed_over_and_blocks_no_queue() {
     assert!(!b.contains("working"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn one_guard_holds_a_lock_at_a_time() {
     let (nodes, _) = cluster(3).await;
     let is_inside = Arc::new(AtomicBool::new(false));
@@ -118,7 +119,7 @@ async fn one_guard_holds_a_lock_at_a_time() {
     tasks.join_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_guard_renews_its_lease_and_releases_no_lock_of_another() {
     let (_nodes, [a, b]) = pair(Consistency::Ordered).await;
     let lease = Duration::from_secs(3);
@@ -135,7 +136,7 @@ async fn a_guard_renews_its_lease_and_releases_no_lock_of_another() {
     assert_eq!(next.release().await, Ok(true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_lock_of_a_node_that_is_gone_is_free_after_its_lease() {
     let (nodes, [a, b]) = pair(Consistency::Ordered).await;
     let _held = b.lock("l").acquire(Duration::from_secs(1)).await.unwrap();
@@ -143,7 +144,7 @@ async fn the_lock_of_a_node_that_is_gone_is_free_after_its_lease() {
     assert!(a.lock("l").acquire(HOUR).await.unwrap().is_held());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
     let (_nodes, [a, b]) = pair(Consistency::Ordered).await;
     let stock = &b.counter("stock");
@@ -181,7 +182,7 @@ async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
     assert_eq!(seen.await, Ok((Some(Job { id: 2 }), 3, vec![("ada".to_owned(), 2.5)])));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_slow_third_node_costs_neither_an_element_nor_a_lock() {
     let (nodes, _) = cluster(3).await;
     let jobs = nodes[1].database("jobs").await.unwrap();
@@ -197,7 +198,7 @@ async fn a_slow_third_node_costs_neither_an_element_nor_a_lock() {
     assert!(tokio::time::timeout(lease, guard.lost()).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_element_with_a_hash_map_is_found_again() {
     let (_nodes, [_, b]) = pair(Consistency::Ordered).await;
     let list = b.list::<HashMap<u8, f64>>("list");
@@ -206,7 +207,7 @@ async fn an_element_with_a_hash_map_is_found_again() {
     assert_eq!(list.remove(&element()).await, Ok(true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_waiter_gets_an_element_that_reaches_it_before_the_leader() {
     let (nodes, _) = cluster(3).await;
     let mut lists = Vec::new();

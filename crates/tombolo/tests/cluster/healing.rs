@@ -10,6 +10,7 @@ use tombolo::conflict::{Choice, Resolution, Sibling};
 use tombolo::raw::RawTable;
 use tombolo::status::Outcome;
 use tombolo::{Ack, Declaration, Kind, Node, NodeEvent, OwnerDown, Policy};
+use tombolo_world::{apply, simulated};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
 async fn split(declaration: &Declaration) -> (Vec<Node>, Vec<RawTable>) {
@@ -36,7 +37,7 @@ fn no_siblings(nodes: &[Node]) -> bool {
     nodes.iter().all(|node| node.status().tables.iter().all(|table| table.siblings == 0))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     let (nodes, tables) = split(&declared("newest")).await;
     write(&tables[0], b"both", b"first").await;
@@ -65,7 +66,7 @@ async fn newest_reads_the_later_value_and_a_delete_removes_what_it_saw() {
     assert!(again.to_string().contains("was written since"), "{again}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     let (nodes, tables) = split(&declared("merge_only")).await;
     write(&tables[0], b"both", b"one").await;
@@ -106,7 +107,7 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_value_with_the_greater_field_stays_and_one_without_it_loses() {
     let (nodes, tables) = split(&declared("last_version(/version)")).await;
     write(&tables[1], b"higher", br#"{"version":7}"#).await;
@@ -124,7 +125,7 @@ async fn the_value_with_the_greater_field_stays_and_one_without_it_loses() {
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn bags_are_united_and_objects_with_a_second_key_are_versions() {
     let (nodes, _) = cluster(2).await;
     let bag = Declaration { kind: Kind::Bag, ..declared("newest") };
@@ -174,7 +175,7 @@ fn union(_: &[u8], siblings: &[Sibling<'_>]) -> Resolution {
     Resolution::Value(all.join(&b','))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
     let random = Arc::new(AtomicUsize::new(0));
     let start = |name: &'static str, join: Vec<String>| {
@@ -220,7 +221,7 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
     until("all have it", || read_everywhere(&tables[2], b"k", Some(b"decided"))).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let (nodes, _) = cluster(2).await;
     let hide = Declaration { owner_down: OwnerDown::Hide, ..declared("newest") };
@@ -268,7 +269,7 @@ async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     assert_eq!(value(&table2, b"of n1").as_deref(), Some(&b"1"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what() {
     let (nodes, tables) = split(&declared("yield_island")).await;
     write(&tables[0], b"both", b"of the smaller").await;
@@ -301,7 +302,7 @@ async fn of_two_islands_in_conflict_the_smaller_yields_and_its_ledger_says_what(
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
     let (nodes, tables) = split(&declared("ignore")).await;
     write(&tables[0], b"one", b"1").await;
@@ -330,7 +331,7 @@ async fn a_table_with_policy_ignore_stays_apart_until_a_side_is_chosen() {
     assert!(nodes[0].admin().choose_side("x").is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     let hold = "kind=set policy=newest";
     let declaration = Declaration { merge: tombolo::Merge::Hold, ..declared("newest") };
@@ -364,7 +365,7 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_policy_is_altered_while_writers_go_on() {
     let (nodes, _) = cluster(3).await;
     let tables = declare(&nodes, "x", &Declaration::default()).await;
@@ -400,7 +401,7 @@ async fn a_policy_is_altered_while_writers_go_on() {
     assert!(nodes[0].raw_table_with("x", declared("ignore")).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn typed_tables_give_functions_for_versions_and_conflicts() {
     type Cart = (u64, Vec<String>);
     let describe = |name: &str| {
@@ -443,7 +444,7 @@ async fn typed_tables_give_functions_for_versions_and_conflicts() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn typed_resolvers_read_the_keys_of_either_kind() {
     type Seat = (String, i32);
     let describe = |name: &str| {
@@ -476,7 +477,7 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
     assert!(tables.iter().all(|table| table.raw().undecided(9).is_empty()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_rehearsal_shows_what_a_heal_will_do_before_anything_crosses() {
     let (nodes, tables) = split(&declared("newest")).await;
     write(&tables[0], b"one", b"1").await;

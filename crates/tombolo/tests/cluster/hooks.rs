@@ -8,6 +8,7 @@ use tombolo::conflict::{Resolution, Sibling};
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
 use tombolo::status::DiscoveryPhase;
 use tombolo::{Ack, Declaration, Node, NodeEvent, Policy, WriteError};
+use tombolo_world::{apply, simulated};
 
 /// Blocks a callback until the test opens the gate.
 #[derive(Clone, Default)]
@@ -16,7 +17,7 @@ struct Gate(Arc<AtomicBool>);
 impl Gate {
     fn wait(&self) {
         while !self.0.load(SeqCst) {
-            std::thread::sleep(std::time::Duration::from_millis(5));
+            tombolo_platform::task::sleep(std::time::Duration::from_millis(5));
         }
     }
 }
@@ -40,7 +41,7 @@ async fn replicates(one: &Node, other: &Node) {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_hook_that_blocks_is_named_and_holds_up_nothing_else() {
     let gate = Gate::default();
     let blocks = gate.clone();
@@ -68,7 +69,7 @@ async fn a_hook_that_blocks_is_named_and_holds_up_nothing_else() {
     until("it is over", || one.status().long_tasks.is_empty()).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_hook_that_panics_is_told_once_and_called_again() {
     let calls = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&calls);
@@ -134,7 +135,7 @@ async fn siblings(
     (one, other)
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_resolver_that_blocks_is_named_with_its_table() {
     let gate = Gate::default();
     let blocks = gate.clone();
@@ -191,7 +192,7 @@ async fn a_rename_that_waits_for_a_resolver_holds_up_no_writer() {
     assert_eq!(renamed.await.unwrap(), Err(WriteError::Undecided), "the resolver keeps both");
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_resolver_that_panics_is_told_once_with_its_table() {
     let (one, other) = siblings(|_, _| panic!("no idea")).await;
     until("it is told", || one.status().faults.iter().any(|fault| fault.count > 1)).await;
@@ -220,7 +221,7 @@ impl<F: FnMut() -> Result<Found, DiscoveryError> + Send + 'static> Discovery for
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_back_end_that_panics_is_asked_again() {
     let other = start("n2", &[]).await;
     let address = other.status().address;
@@ -250,7 +251,7 @@ async fn a_back_end_that_panics_is_asked_again() {
     replicates(&one, &other).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_back_end_that_blocks_is_named_and_the_others_are_heard() {
     let other = start("n2", &[]).await;
     let gate = Gate::default();
@@ -292,7 +293,7 @@ async fn a_back_end_is_asked_at_once_when_a_node_comes_or_goes() {
     // the regular interval of five seconds ends.
     until("it was asked again for n1", || asked.load(SeqCst) >= 2).await;
     let before = asked.load(SeqCst);
-    let begun = std::time::Instant::now();
+    let begun = tokio::time::Instant::now();
     one.leave().await;
     until("it is asked again for its end", || asked.load(SeqCst) > before).await;
     assert!(begun.elapsed() < std::time::Duration::from_secs(4), "not only by its own pace");
@@ -302,7 +303,7 @@ async fn a_back_end_is_asked_at_once_when_a_node_comes_or_goes() {
 #[expect(dead_code, reason = "the example's main is not called here")]
 mod example;
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn the_back_end_of_the_example_is_asked() {
     // A process with threads cannot set environment variables safely. So the test uses an existing
     // variable without addresses, and a missing one, which is an error.

@@ -39,10 +39,12 @@ mod procedures;
 mod relay;
 mod restores;
 mod rolling;
+#[cfg(feature = "strict")]
+mod sequencer;
 mod snapshots;
 mod stored_types;
-#[cfg(feature = "strict")]
 mod streams;
+#[cfg(feature = "strict")]
 mod strict_api;
 mod topics;
 mod transactions;

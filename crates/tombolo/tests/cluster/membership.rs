@@ -1,12 +1,13 @@
-use crate::common::{PATIENCE, builder, cluster, start, tables, until, whole};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use crate::common::{PATIENCE, builder, cluster, free_address, start, tables, until, whole};
+use std::time::{Duration, UNIX_EPOCH};
 use tombolo::discovery::File;
 use tombolo::status::{MemberState, Verdict};
 use tombolo::{StartError, StopReason};
+use tombolo_world::{apply, simulated};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn seeds_may_come_up_later_and_in_any_order() {
-    let free = |_| std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = |_| free_address();
     let addresses: Vec<std::net::SocketAddr> = (0..4).map(free).collect();
     let seeds: Vec<String> = addresses.iter().map(ToString::to_string).collect();
     let mut nodes = Vec::new();
@@ -31,7 +32,7 @@ async fn a_discovery_file_that_appears_late_with_a_wrong_line_is_used() {
     assert!(!discovery.works && discovery.error.unwrap().contains(":2:"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_goodbye_is_no_failure() {
     let a = start("a", &[]).await;
     let b = start("c", &[]).await;
@@ -48,7 +49,7 @@ async fn a_goodbye_is_no_failure() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_status_does_not_name_a_forgotten_node() {
     let (nodes, _tables) = cluster(3).await;
     let names = |node: &tombolo::Node| {
@@ -62,7 +63,7 @@ async fn the_status_does_not_name_a_forgotten_node() {
     until("only the other is named", || names(&nodes[0]) == ["n2"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_second_node_of_a_name_is_refused_and_stops() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
@@ -78,7 +79,7 @@ async fn a_second_node_of_a_name_is_refused_and_stops() {
     assert_eq!(after.verdict, Verdict::Whole, "{}", after.verdict_line);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn another_secret_and_another_cluster_are_refused() {
     let a = builder("a").secret("one").start().await.unwrap();
     let join = [a.status().address];
@@ -130,7 +131,7 @@ impl tombolo::discovery::Discovery for Stuck {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_discovery_back_end_that_blocks_hides_no_other() {
     let a = start("a", &[]).await;
     let join = [a.status().address];
@@ -155,13 +156,13 @@ async fn two_addresses_of_one_node_make_one_link() {
 }
 
 /// A machine boots with its clock ten days ahead, and NTP corrects the clock.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_start_time_in_the_future_bars_no_later_process() {
     let first = start("n1", &[]).await;
     let address = first.status().address;
     let start = |after| builder("n2").join([address.clone()]).started_after(after).start();
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
-    let ahead = start(SystemTime::now() + ten_days).await.unwrap();
+    let ahead = start(tombolo_platform::wall() + ten_days).await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     ahead.leave().await;
     let next = match start(UNIX_EPOCH).await {
@@ -173,12 +174,12 @@ async fn a_start_time_in_the_future_bars_no_later_process() {
 }
 
 /// The newer process has a link already when it meets a node that remembers the later start time.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     let first = start("n1", &[]).await;
     let ten_days = Duration::from_secs(10 * 24 * 3_600);
     let ahead = builder("n2").join([first.status().address]);
-    let ahead = ahead.started_after(SystemTime::now() + ten_days).start().await.unwrap();
+    let ahead = ahead.started_after(tombolo_platform::wall() + ten_days).start().await.unwrap();
     whole(&[first.clone(), ahead.clone()]).await;
     drop(ahead);
     let other = start("n3", &[]).await;
@@ -189,7 +190,7 @@ async fn a_linked_node_that_meets_a_start_time_in_the_future_may_start_again() {
     assert!(matches!(reason, StopReason::Outranked { .. }), "{reason}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn nodes_without_reconnects_stay_apart_until_they_are_told() {
     let a = builder("a").reconnect(None).start().await.unwrap();
     let b = builder("b").reconnect(None).join([a.status().address]).start().await.unwrap();

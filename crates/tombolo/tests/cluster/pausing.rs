@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Encoding, Table, WriteError};
+use tombolo_world::{apply, simulated};
 
 /// Starts a cluster with a typed table. Returns it as bytes on each node, and typed on the first.
 async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Table<u32, u32>) {
@@ -29,7 +30,7 @@ async fn let_them_wait() {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_table_that_is_paused_twice_moves_when_both_guards_are_gone() {
     let (nodes, tables, table) = typed_cluster(2).await;
     let first = tables[0].pause();
@@ -53,7 +54,7 @@ async fn a_table_that_is_paused_twice_moves_when_both_guards_are_gone() {
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_guard_is_dropped_when_its_task_is_aborted_or_panics() {
     let (_nodes, tables) = cluster(1).await;
     let table = tables[0].clone();
@@ -74,7 +75,7 @@ async fn a_guard_is_dropped_when_its_task_is_aborted_or_panics() {
     assert!(tables[0].insert(b"k", b"w", None).is_ok());
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn writes_that_wait_are_made_in_the_order_in_which_they_came() {
     let (_nodes, tables, table) = typed_cluster(2).await;
     let guard = table.pause();
@@ -103,7 +104,7 @@ async fn writes_that_wait_are_made_in_the_order_in_which_they_came() {
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
     let (nodes, tables) = cluster(1).await;
     let _guard = tables[0].pause();
@@ -115,7 +116,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
     assert_eq!(writer.await.unwrap(), Err(WriteError::Withdrawn));
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_pause_in_the_middle_of_the_line_costs_nobody_his_place() {
     let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
@@ -149,7 +150,7 @@ fn futures_poll<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_writer_that_gives_up_leaves_the_line_and_writes_nothing() {
     let (_nodes, _tables, table) = typed_cluster(1).await;
     let guard = table.pause();
@@ -177,14 +178,14 @@ async fn writes_elsewhere_wait(tables: &[RawTable]) {
     assert_eq!(value(&tables[1], b"far").as_deref(), Some(&b"1"[..]));
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_write_on_another_node_waits_for_the_paused_one() {
     let (_nodes, tables) = cluster(3).await;
     writes_elsewhere_wait(&tables).await;
     equal(&tables).await;
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_ping_of_all_names_the_node_that_is_paused() {
     let (nodes, tables) = cluster(3).await;
     nodes[0].ping_all(PATIENCE).await.unwrap();
@@ -197,7 +198,7 @@ async fn a_ping_of_all_names_the_node_that_is_paused() {
     assert_eq!(value(&tables[2], b"k").as_deref(), Some(&b"v"[..]));
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_node_that_joins_during_a_pause_is_served_by_the_paused_one() {
     let (nodes, tables) = cluster(1).await;
     for number in 0..200_u32 {

@@ -1,6 +1,6 @@
 //! A relay between two nodes, which can read and change what passes.
 
-use crate::common::{builder, whole};
+use crate::common::{builder, free_address, whole};
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -52,8 +52,4 @@ async fn relay(
         }
     });
     address
-}
-
-fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }

@@ -2,6 +2,7 @@
 
 use crate::common::{builder, content, equal, tables, until, whole};
 use tombolo::{Node, NodeBuilder};
+use tombolo_world::{apply, simulated};
 
 /// Restarts the nodes one after the other, with the settings that `change` makes. Each must have
 /// all records before the next one stops.
@@ -88,7 +89,7 @@ async fn a_new_cluster_name_takes_two_passes_and_loses_nothing() {
     assert_eq!(nodes[0].status().cluster_names, ["new"]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down() {
     let mut nodes = filled(|node| node).await;
     let knows = |node: &Node, count| {

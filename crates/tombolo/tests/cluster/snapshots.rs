@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tombolo::raw::cluster_time;
 use tombolo::{Declaration, Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy, StartError};
+use tombolo_world::{apply, simulated};
 
 /// Interval so long that only [`Node::leave`] writes snapshots.
 const NEVER: Duration = Duration::from_secs(100_000);
@@ -27,7 +28,7 @@ fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
     let dir = tempfile::tempdir().unwrap();
     let stays = start("stays", &[]).await;
@@ -57,7 +58,7 @@ async fn a_restarted_node_asks_for_the_difference_and_brings_back_no_delete() {
     assert!(brought <= 3, "the sync brought {brought} records of 2,000");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
     let dir = tempfile::tempdir().unwrap();
     let one = kept_start("n1", dir.path(), &[]).await;
@@ -113,7 +114,7 @@ async fn a_cluster_that_was_stopped_as_a_whole_has_everything_again() {
     equal(&[at(&one, names[0]), at(&two, names[0])]).await;
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let hides = Declaration {
@@ -131,7 +132,7 @@ async fn records_whose_owner_is_replaced_do_not_come_back_with_its_snapshot() {
     assert!(table.is_empty(), "it is gone, and not only hidden");
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_running_node_writes_snapshots_of_changed_tables() {
     let dir = tempfile::tempdir().unwrap();
     let every = Duration::from_millis(20);
@@ -291,4 +292,20 @@ async fn every_interval_will_do() {
     never.raw_table_with("t", Declaration::default()).await.unwrap();
     never.admin().drop_table("t").unwrap();
     until("the drop is on disk", || !files(&dir.path().join("never"), ".dropped").is_empty()).await;
+}
+
+#[apply(simulated)]
+async fn a_forgotten_member_does_not_return_with_the_snapshot_of_an_idle_table() {
+    let dir = Path::new("/data");
+    let first = kept_start("stays", dir, &[]).await;
+    let goes = start("goes", &[&first]).await;
+    let table = first.raw_table_with("t", Declaration::default()).await.unwrap();
+    crate::common::write(&table, b"k", b"v").await;
+    first.admin().save("t").await.unwrap();
+    drop(goes);
+    until("it is forgotten", || first.admin().forget("goes").is_ok()).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    // Without `leave` there is no last snapshot, as in a crash.
+    drop((first, table));
+    assert_eq!(kept_start("stays", dir, &[]).await.status().members.len(), 1);
 }

@@ -8,6 +8,7 @@ use tombolo::backup::BackupError;
 use tombolo::{
     Ack, Consistency, CreateError, Database, Declaration, Node, Table, WatchEvent, WriteError,
 };
+use tombolo_world::{apply, simulated};
 
 const SHORT: Duration = Duration::from_millis(300);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -76,7 +77,7 @@ async fn typed_writes_and_awaited_reads_have_one_order_on_all_nodes() {
     assert!(matches!(ordered, Err(CreateError::Mismatch(_))));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_time_to_live_counts_from_its_write_and_a_watch_sees_its_end() {
     let (_dir, nodes, _) = trio().await;
     let table = table(&nodes[2]).await;
@@ -95,7 +96,7 @@ async fn a_time_to_live_counts_from_its_write_and_a_watch_sees_its_end() {
     assert!(expires > Some(before + MINUTE - SHORT / 2));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn only_the_majority_gives_out_a_lock_and_each_holder_has_a_greater_token() {
     let (_dir, nodes, databases) = trio().await;
     let impatient = databases[2].with_ack(Ack::All, SHORT);
@@ -121,7 +122,7 @@ async fn only_the_majority_gives_out_a_lock_and_each_holder_has_a_greater_token(
     assert!(tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
     let (_dir, nodes, databases) = trio().await;
     databases[0].value::<u32>("deleted").insert(&1).await.unwrap();
@@ -152,7 +153,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
     equal(&all).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_backup_of_any_node_has_every_acknowledged_write_and_can_be_restored() {
     let (_dir, nodes, databases) = trio().await;
     databases[0].set::<u32>("set").insert(&1).await.unwrap();
@@ -170,7 +171,7 @@ async fn a_backup_of_any_node_has_every_acknowledged_write_and_can_be_restored()
     assert!(!database.contains("later"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_records_of_a_node_that_goes_down_are_removed() {
     let (_dir, nodes, _) = trio().await;
     let tables = [table(&nodes[0]).await, table(&nodes[1]).await, table(&nodes[2]).await];

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo::{Published, Subscriber};
+use tombolo_world::{apply, simulated};
 
 async fn next(subscriber: &mut Subscriber) -> (String, String) {
     let next = tokio::time::timeout(Duration::from_secs(30), subscriber.next()).await;
@@ -22,7 +23,7 @@ fn pair(topic: &str, message: &str) -> (String, String) {
     (topic.to_owned(), message.to_owned())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_message_reaches_the_subscribers_on_every_node_in_order() {
     let (nodes, _) = cluster(3).await;
     let mut subscribers = Vec::new();
@@ -43,7 +44,7 @@ async fn a_message_reaches_the_subscribers_on_every_node_in_order() {
     assert_eq!(next(&mut subscribers[1]).await, pair("news", "local"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn patterns_and_names_are_counted_on_every_node() {
     let (nodes, _) = cluster(2).await;
     let mut subscriber = nodes[0].subscriber(1 << 20);
@@ -68,7 +69,7 @@ async fn patterns_and_names_are_counted_on_every_node() {
     assert_eq!(nodes[1].publish("news.eu", "nobody").unwrap(), 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_split_cuts_off_only_the_subscribers_that_have_missed_a_message() {
     let (mut nodes, _) = cluster(2).await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
@@ -87,7 +88,7 @@ async fn a_split_cuts_off_only_the_subscribers_that_have_missed_a_message() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_subscriber_that_does_not_read_is_cut_off_and_slows_nobody() {
     let (nodes, _) = cluster(2).await;
     let mut sleeper = nodes[0].subscriber(100_000);
@@ -102,7 +103,7 @@ async fn a_subscriber_that_does_not_read_is_cut_off_and_slows_nobody() {
     assert!(!reader.is_cut_off());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn subscribers_end_with_their_node() {
     let (nodes, _) = cluster(1).await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
@@ -113,7 +114,7 @@ async fn subscribers_end_with_their_node() {
     assert!(!subscriber.is_cut_off());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_subscriber_without_a_topic_or_of_an_ended_node_ends_too() {
     let (nodes, _) = cluster(1).await;
     let without = nodes[0].subscriber(1 << 20);
@@ -141,7 +142,7 @@ async fn costly_patterns_cost_their_subscriber_its_place_and_nobody_else() {
     assert!(greedy.is_cut_off());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn messages_pass_through_other_nodes_once_and_in_order_while_links_come_and_go() {
     let (nodes, _) = cluster(4).await;
     let mut subscriber = nodes[3].subscribe("news").await.unwrap();
@@ -195,7 +196,7 @@ async fn a_node_that_stands_still_gets_every_counted_message_and_then_the_gap() 
     assert_eq!(next(&mut other).await.1, "rain");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_leaves_delivers_its_messages_first() {
     let (nodes, _) = cluster(2).await;
     let mut subscriber = nodes[0].subscribe("news").await.unwrap();
@@ -204,7 +205,7 @@ async fn a_node_that_leaves_delivers_its_messages_first() {
     assert_eq!(std::iter::from_fn(|| subscriber.try_next()).count(), 2_000);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_crash_cuts_off_the_subscribers_of_its_node_and_a_goodbye_cuts_off_none() {
     let (mut nodes, tables) = cluster(3).await;
     drop(tables);

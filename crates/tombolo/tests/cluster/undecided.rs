@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo::admin::AdminError;
 use tombolo::{Compared, Consistency, Declaration, Node, Table, WriteError};
+use tombolo_world::{apply, simulated};
 
 /// Each bit of a value is an item.
 type Carts = Table<u32, u8>;
@@ -90,7 +91,7 @@ async fn writes_need_the_function(policy: &str, older: u8, consistency: Consiste
     assert_eq!(tables[0].len(), 2);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_write_builds_on_the_decided_value_or_is_refused() {
     tokio::join!(
         writes_need_the_function("resolve(union)", 1, Consistency::Eventual),
@@ -99,7 +100,7 @@ async fn a_write_builds_on_the_decided_value_or_is_refused() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
         let nodes = beside_a_daemon(&Arc::default()).await;

@@ -171,6 +171,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "known.latest().reach(origin)",
     },
     Mutant {
+        name: "6: a report counts before the response that it builds on",
+        seeds: 0,
+        file: "node/reports.rs",
+        right: "repeated: in_sync.collect()",
+        wrong: "repeated: in_sync.take(0).collect()",
+    },
+    Mutant {
         name: "6: an ack reaches over a gap",
         seeds: 700,
         file: "progress.rs",

@@ -12,6 +12,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "marked.max(self.floor).max(self.progress.delivered)",
     },
     Mutant {
+        name: "stream: a proposal counts as the only writer",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "is_proposal && !rules.is_strict",
+        wrong: "is_proposal && rules.is_strict",
+    },
+    Mutant {
         name: "stream: generated ids have no tag",
         seeds: 500,
         file: "stream/change.rs",
@@ -28,7 +35,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "stream: a trim needs memory",
         seeds: 0,
-        file: "commit.rs",
+        file: "room.rs",
         right: "subject.stream_part() == Some(StreamPart::Run)",
         wrong: "false",
     },

@@ -8,7 +8,7 @@ use crate::message::{Dropped, JoinState, Message};
 use crate::node::catalog::Declared;
 use crate::node::host::Tables;
 use crate::node::view::{LinkView, TableView, Unshared};
-use crate::table::Sweep;
+use crate::replica::Sweep;
 use crate::time::Millis;
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,10 +1,9 @@
 //! The log on a faulty disk. The tests take the place of the writer thread, so a seed repeats.
 
-use super::fake::Fake;
 use super::{entry, everything};
 use crate::log::Log;
 use crate::log::contents::{Contents, Marks};
-use crate::log::disk::Disk;
+use crate::log::disk::Directory;
 use crate::log::files::Files;
 use crate::log::writer::Round;
 use crate::types::{Entry, Types, Vote};
@@ -16,11 +15,48 @@ use openraft::type_config::TypeConfigExt;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use tombolo_platform::disk::{Drive, Operation};
 
 type Model = (Marks, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
+
+/// A drive on which one step fails. Later steps succeed, as they may on a real disk.
+#[derive(Clone, Default)]
+struct Fake {
+    drive: Drive,
+    /// Number of changes and flushes so far.
+    steps: Arc<AtomicU64>,
+    failing_step: Arc<AtomicU64>,
+}
+
+impl Fake {
+    fn dir(&self) -> Directory {
+        let fake = self.clone();
+        let disk = self.drive.mount(move |_, operation| {
+            let is_step = !matches!(operation, Operation::Read);
+            let failing_step = fake.failing_step.load(Relaxed);
+            if is_step && fake.steps.fetch_add(1, Relaxed) + 1 == failing_step {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            Ok(())
+        });
+        Directory { disk, path: "/".into() }
+    }
+
+    fn steps(&self) -> u64 {
+        self.steps.load(Relaxed)
+    }
+
+    /// Makes the step fail that is `ahead` steps from now, and returns its number.
+    fn fail_in(&self, ahead: u64) -> u64 {
+        self.failing_step.store(self.steps() + ahead, Relaxed);
+        self.steps() + ahead
+    }
+}
 
 /// One run of a process, from opening the log to a crash.
 struct Run {
@@ -37,7 +73,7 @@ struct Run {
 
 impl Run {
     async fn new(disk: &Fake, files: Files, contents: Contents) -> Run {
-        let mut log = Log::new(Some(Arc::new(disk.clone())), contents);
+        let mut log = Log::new(Some(disk.dir()), contents);
         let history = vec![everything(&mut log).await];
         Run { log, files, history, pending: Vec::new(), durable: 0, round: None }
     }
@@ -122,15 +158,14 @@ impl Run {
 async fn simulate(seed: u64, noise: &Bytes) {
     let rng = &mut StdRng::seed_from_u64(seed);
     let disk = Fake::default();
-    Files::create(Arc::new(disk.clone())).unwrap();
+    Files::create(disk.dir()).unwrap();
     let mut possible = vec![Model::default()];
     for _ in 0..8 {
         if rng.random_bool(0.7) {
-            disk.0.lock().cut_power(rng);
+            disk.drive.cut_power(rng);
         }
-        let failing_step = disk.0.lock().steps + rng.random_range(1..60);
-        disk.0.lock().failing_step = failing_step;
-        let (files, contents) = match Files::open(Arc::new(disk.clone())) {
+        let failing_step = disk.fail_in(rng.random_range(1..60));
+        let (files, contents) = match Files::open(disk.dir()) {
             Ok(opened) => opened,
             Err(error) if error.kind() == io::ErrorKind::StorageFull => continue,
             Err(error) => panic!("seed {seed}: {error}"),
@@ -138,8 +173,8 @@ async fn simulate(seed: u64, noise: &Bytes) {
         let mut run = Run::new(&disk, files, contents).await;
         assert!(possible.contains(&run.history[0]), "seed {seed}: something is lost or invented");
         match run.play(rng, noise).await {
-            Ok(()) => assert!(disk.0.lock().steps < failing_step, "seed {seed}: error ignored"),
-            Err(_) => assert_eq!(disk.0.lock().steps, failing_step, "seed {seed}: retried"),
+            Ok(()) => assert!(disk.steps() < failing_step, "seed {seed}: error ignored"),
+            Err(_) => assert_eq!(disk.steps(), failing_step, "seed {seed}: retried"),
         }
         possible = run.history.split_off(run.durable);
     }
@@ -158,7 +193,7 @@ async fn all_that_was_reported_as_flushed_survives_faults_and_nothing_is_invente
 }
 
 async fn fresh(disk: &Fake) -> Run {
-    Run::new(disk, Files::create(Arc::new(disk.clone())).unwrap(), Contents::default()).await
+    Run::new(disk, Files::create(disk.dir()).unwrap(), Contents::default()).await
 }
 
 #[tokio::test]
@@ -172,8 +207,7 @@ async fn after_a_failed_write_or_flush_every_pending_and_later_operation_fails()
         assert!((&mut votes[0]).now_or_never().is_none());
         run.advance().unwrap();
         assert!((&mut votes[1]).now_or_never().is_none());
-        let failing_step = disk.0.lock().steps + step;
-        disk.0.lock().failing_step = failing_step;
+        disk.fail_in(step);
         run.advance().unwrap_err();
         for vote in votes {
             let error = vote.now_or_never().unwrap().unwrap_err();
@@ -196,11 +230,11 @@ async fn small_log(disk: &Fake) -> Run {
     run
 }
 
-fn assert_refused(disk: &Fake, name: &str) {
-    let steps = disk.0.lock().steps;
-    let error = Files::open(Arc::new(disk.clone())).err().expect("the damage is noticed");
-    assert!(error.to_string().starts_with(&format!("{name}: ")), "{error}");
-    assert_eq!(disk.0.lock().steps, steps, "a damaged log was changed");
+fn assert_refused(disk: &Fake, name: &Path) {
+    let steps = disk.steps();
+    let error = Files::open(disk.dir()).err().expect("the damage is noticed");
+    assert!(error.to_string().starts_with(&format!("{}: ", name.display())), "{error}");
+    assert_eq!(disk.steps(), steps, "a damaged log was changed");
 }
 
 #[tokio::test]
@@ -208,18 +242,19 @@ async fn every_flipped_byte_before_the_last_frame_is_noticed_and_after_a_clean_s
     let disk = Fake::default();
     let run = small_log(&disk).await;
     let flip_each = |name, range: std::ops::Range<usize>| {
+        let name = Path::new(name);
         for at in range {
-            disk.0.lock().bytes(name)[at] ^= 1 << (at % 8);
+            disk.drive.damage(name, |bytes| bytes[at] ^= 1 << (at % 8));
             assert_refused(&disk, name);
-            disk.0.lock().bytes(name)[at] ^= 1 << (at % 8);
+            disk.drive.damage(name, |bytes| bytes[at] ^= 1 << (at % 8));
         }
     };
-    flip_each("log-00000000", 0..3 * 512);
+    flip_each("/log-00000000", 0..3 * 512);
     run.files.write_head().unwrap();
-    flip_each("log-00000000", 3 * 512..4 * 512);
-    let len = disk.0.lock().bytes("log").len();
-    flip_each("log", 0..len);
-    Files::open(Arc::new(disk.clone())).unwrap();
+    flip_each("/log-00000000", 3 * 512..4 * 512);
+    let len = disk.drive.damage(Path::new("/log"), |bytes| bytes.len());
+    flip_each("/log", 0..len);
+    Files::open(disk.dir()).unwrap();
 }
 
 #[tokio::test]
@@ -231,15 +266,15 @@ async fn a_missing_or_shortened_file_is_noticed() {
         run.log.append([large], IOFlushed::noop()).await.unwrap();
         run.advance().and_then(|()| run.advance()).unwrap();
     }
-    let names = disk.names().unwrap();
+    let names = disk.drive.files();
     assert_eq!(names.len(), 4);
     for name in &names {
-        disk.rename(name, "away").unwrap();
+        disk.dir().disk.rename(name, Path::new("/away")).unwrap();
         assert_refused(&disk, name);
-        disk.rename("away", name).unwrap();
-        let last = disk.0.lock().bytes(name).pop();
+        disk.dir().disk.rename(Path::new("/away"), name).unwrap();
+        let last = disk.drive.damage(name, Vec::pop);
         assert_refused(&disk, name);
-        disk.0.lock().bytes(name).extend(last);
+        disk.drive.damage(name, |bytes| bytes.extend(last));
     }
 }
 
@@ -260,16 +295,15 @@ async fn a_power_cut_takes_back_nothing_that_the_log_had_when_it_was_opened() {
     for seed in 0..100 {
         let disk = Fake::default();
         let mut run = fresh(&disk).await;
-        let failing_step = disk.0.lock().steps + 1 + seed % 10;
-        disk.0.lock().failing_step = failing_step;
+        disk.fail_in(1 + seed % 10);
         let in_a_new_segment = entry(1, 0, vec![7; 70_000].into());
         run.log.append([in_a_new_segment], IOFlushed::noop()).await.unwrap();
         // The process ends at the failing step, if it gets that far.
         let _ = run.advance().and_then(|()| run.advance());
-        disk.0.lock().failing_step = 0;
-        let last = || Files::open(Arc::new(disk.clone())).unwrap().1.last();
+        disk.fail_in(0);
+        let last = || Files::open(disk.dir()).unwrap().1.last();
         let opened = last();
-        disk.0.lock().cut_power(&mut StdRng::seed_from_u64(seed));
+        disk.drive.cut_power(&mut StdRng::seed_from_u64(seed));
         assert_eq!(last(), opened, "seed {seed}");
     }
 }

@@ -1,6 +1,5 @@
 //! Tests of the log. Those in this file use real files and the writer thread.
 
-mod fake;
 mod faults;
 mod suite;
 
@@ -105,7 +104,8 @@ async fn an_idle_log_saves_the_committed_id_and_vouches_for_its_last_entry() {
         let mut bytes = fs::read(dir.path().join("log-00000000")).unwrap();
         change(&mut bytes);
         fs::write(copy.path().join("log-00000000"), bytes).unwrap();
-        super::Files::open(std::sync::Arc::new(super::Directory(copy.path().to_owned())))
+        let disk = tombolo_platform::disk::disk();
+        super::Files::open(super::Directory { disk, path: copy.path().to_owned() })
     };
     let damage = |bytes: &mut [u8]| {
         if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
+use tombolo_platform::disk;
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{User, has_spaces};
 
@@ -56,8 +57,8 @@ impl fmt::Debug for AclFile {
 impl AclFile {
     /// Reads an ACL file, whose rules may name `commands`.
     pub(crate) fn read(path: &Path, commands: &CommandTable) -> Result<AclFile, AclFileError> {
-        let text =
-            fs::read(path).map_err(|error| AclFileError::Read { path: path.to_owned(), error })?;
+        let text = disk::read(path)
+            .map_err(|error| AclFileError::Read { path: path.to_owned(), error })?;
         let users =
             parse(&text, &path.display().to_string(), commands).map_err(AclFileError::Lines)?;
         let words = text.split(u8::is_ascii_whitespace);
@@ -93,7 +94,7 @@ impl AclFile {
     /// Replaces the content of the file. Only its owner can read it, because it has hashes of
     /// passwords.
     pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
-        tombolo_disk::save(&self.path, &lines(users))
+        disk::save(&self.path, &lines(users))
     }
 }
 

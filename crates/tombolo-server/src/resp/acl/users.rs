@@ -67,7 +67,7 @@ pub(crate) struct Users {
     /// The users that the ACL file had when it was last read or written.
     in_file: Mutex<UserMap>,
     /// Held while the ACL file is written, so that older users cannot replace newer ones.
-    saving: Mutex<()>,
+    saving: tokio::sync::Mutex<()>,
     known: Mutex<Known>,
     /// Counter that increases with every change of the users. It is 0 until their table has a
     /// record.
@@ -103,7 +103,7 @@ impl Users {
             password,
             file,
             in_file: Mutex::default(),
-            saving: Mutex::default(),
+            saving: tokio::sync::Mutex::default(),
             known: Mutex::default(),
             generation,
             has_joined,
@@ -336,7 +336,7 @@ impl Users {
 
     /// Writes the users to the ACL file, without the password from the configuration. Blocks.
     pub(crate) fn save(&self, file: &AclFile) -> std::io::Result<()> {
-        let _saving = lock(&self.saving);
+        let _saving = tombolo_platform::task::block_on(self.saving.lock());
         self.refresh();
         let mut users = self.stored(&lock(&self.known));
         users.entry(DEFAULT_USER.to_owned()).or_insert_with(unrestricted);

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use tokio::sync::mpsc;
 use tombolo_redis::protocol::Reply;
@@ -87,7 +87,7 @@ impl Monitoring {
 
 /// The line for a command, in the form of Redis.
 fn line(database: Option<u8>, client: &dyn Display, words: &[Vec<u8>]) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = tombolo_platform::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     // -1 stands for a table without a number, because all numbers in Redis are 0 or more.
     let database = database.map_or(-1, i32::from);
     let mut line = format!("{}.{:06} [{database} {client}]", now.as_secs(), now.subsec_micros());

@@ -2,11 +2,12 @@
 //! client could renew it without end.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
+use tombolo_platform::task;
 
 use crate::lock::lock;
 
@@ -87,7 +88,7 @@ impl TimedPause {
         let guard = (table.pause(), charge);
         // The task owns the guard. So the pause ends in time while the connection is busy, and at
         // once when the connection closes, which aborts the task.
-        let timer = tokio::spawn(async move {
+        let timer = task::spawn(async move {
             sleep(time).await;
             drop(guard);
         });

@@ -4,15 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tombolo::Node;
 use tombolo::raw::Account;
+use tombolo_platform::net::Stream;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::Protocol;
 
@@ -230,7 +229,7 @@ impl Details {
 impl ClientInfo {
     pub(crate) fn new(
         id: u64,
-        stream: &TcpStream,
+        stream: &Stream,
         is_sentinel: bool,
         node: &Node,
     ) -> io::Result<ClientInfo> {
@@ -243,7 +242,7 @@ impl ClientInfo {
             address,
             local_address: stream.local_addr()?,
             is_sentinel,
-            descriptor: stream.as_raw_fd(),
+            descriptor: stream.descriptor(),
             created: now,
             seen: AtomicU64::new(now),
             // No command has this number, so CLIENT LIST shows `NULL`, as in Redis.

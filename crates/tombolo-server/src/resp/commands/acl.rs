@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use tombolo_platform::task;
 use tombolo_redis::acl::{Denied, Request, Selector, User, has_spaces};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
@@ -134,7 +135,7 @@ fn genpass(_: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     // Each hexadecimal digit holds four bits.
     let digits = (bits as usize).div_ceil(4);
     // 256 is a multiple of 16, so every digit is equally likely.
-    let digit = |_| format!("{:x}", rand::random::<u8>() % 16);
+    let digit = |_| format!("{:x}", tombolo_platform::random() % 16);
     let password: String = (0..digits).map(digit).collect();
     reply.text(&password);
     Ok(())
@@ -263,7 +264,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let file = shared.users.file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // At a start the snapshot overrules the file, so it must not be the older one.
     own_tables::save(&shared.node, USERS).await?;
-    let saved = tokio::task::spawn_blocking(move || shared.users.save(&file)).await;
+    let saved = task::spawn_blocking(move || shared.users.save(&file)).await;
     saved.map_err(|_| Failure::Stopped)?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(

@@ -1,8 +1,8 @@
 //! FUNCTION: the libraries whose functions FCALL can name.
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo_data::{Allowance, Meter};
 use tombolo_redis::lua::{Library, LibraryFunction};

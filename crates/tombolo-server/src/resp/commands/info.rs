@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::{fmt, fs, process};
+use std::{fmt, process};
 
 use tombolo::raw::RawTable;
 use tombolo::status::StrictStatus;
+use tombolo_platform::disk;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::protocol::{Args, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Spec, WHILE_JOINING};
@@ -136,7 +137,7 @@ fn for_people(bytes: u64) -> String {
 
 /// Resident memory of the process. Known on Linux only.
 fn resident_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let status = disk::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
     Some(kibibytes * 1024)
@@ -244,7 +245,7 @@ fn cpu(_: &Shared, text: &mut String) -> fmt::Result {
 }
 
 fn processor_ticks() -> Option<(u64, u64)> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    let stat = disk::read_to_string("/proc/self/stat").ok()?;
     // The second field, the name of the program, may contain spaces. It ends with a bracket.
     let (_, fields) = stat.rsplit_once(')')?;
     // The remaining text starts at field 3, the state. Fields 14 and 15 are user and system time.

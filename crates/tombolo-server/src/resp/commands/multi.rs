@@ -1,19 +1,17 @@
-//! MULTI, DISCARD, WATCH and UNWATCH. The dispatch queues the commands, and runs EXEC.
+//! DISCARD, WATCH and UNWATCH. The dispatch runs MULTI and EXEC, and queues the commands between.
 
 use std::sync::Arc;
 
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{AT_ONCE, Access, Done, FAST, Group, Keys, READ, Spec, WHILE_JOINING};
 
-use super::row::{Row, exec, now};
+use super::row::{Row, exec, multi, now};
 use crate::resp::session::Session;
-use crate::resp::session::queue::Queue;
 use crate::resp::session::watches::Watches;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    now(begin_transaction, Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING,
-        Group::Transactions, "",
+    multi(Spec::server("multi", 1, FAST | AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Begins a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, AT_ONCE | WHILE_JOINING, Group::Transactions, "",
         "Executes the commands since MULTI together.")),
@@ -26,15 +24,6 @@ pub(super) const ROWS: &[Row] = &[
     now(unwatch, Spec::server("unwatch", 1, FAST | WHILE_JOINING, Group::Transactions, "",
         "Forgets the watched keys.")),
 ];
-
-pub(crate) fn begin_transaction(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    if session.queue.is_some() {
-        return Err(Failure::other("ERR MULTI calls can not be nested"));
-    }
-    session.queue = Some(Box::new(Queue::new(session.selected())));
-    reply.ok();
-    Ok(())
-}
 
 fn discard(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let queue = session.queue.take().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;

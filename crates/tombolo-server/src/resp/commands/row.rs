@@ -29,6 +29,8 @@ pub(crate) enum Run {
     /// As `Later`, for as long as the client likes. The earlier replies are sent first, and the
     /// command is given up if the client leaves.
     Waits(Later),
+    /// Makes the dispatch queue the further commands.
+    Multi,
     /// Runs the commands that were queued since MULTI.
     Exec,
     /// A command of `tombolo_redis`, in a transaction on the selected table.
@@ -73,6 +75,10 @@ pub(super) const fn later(run: Later, spec: Spec) -> Row {
 
 pub(super) const fn waits(run: Later, spec: Spec) -> Row {
     row(Run::Waits(run), spec)
+}
+
+pub(super) const fn multi(spec: Spec) -> Row {
+    row(Run::Multi, spec)
 }
 
 pub(super) const fn exec(spec: Spec) -> Row {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, Interest};
+use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use super::read_buffer::ReadBuffer;
@@ -60,7 +60,7 @@ pub(super) async fn hung_up(
             return error;
         }
     }
-    while stream.tcp().ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+    while !stream.tcp().has_input_ended() {
         // Unread input keeps the socket ready, so sleep to avoid a busy loop.
         sleep(LOOK).await;
     }

@@ -5,21 +5,19 @@
 
 use std::future::ready;
 use std::io;
-use std::iter;
 use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt;
-use tombolo::WriteError;
-use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
+use tombolo_redis::Answer;
+use tombolo_redis::protocol::{Advance, Command, Outcome};
 use tombolo_redis::spec::Done;
-use tombolo_redis::{Answer, Ended};
 
 use super::Connection;
 use super::input::hung_up;
 use crate::resp::commands::row::Later;
-use crate::resp::data::{Pop, execute_long, read_answer};
+use crate::resp::data::{Pace, Pop, execute_long, read_answer};
 use crate::resp::dispatch;
-use crate::resp::dispatch::{Pipeline, Step};
+use crate::resp::dispatch::{Pipeline, Results, Sent, Step};
 use crate::resp::export::Pieces;
 use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
@@ -38,7 +36,7 @@ impl Connection {
             let args = self.parser.args(self.read_buffer.unread());
             // A blocking command joins the line before it asks the leader, so it misses no element
             // that comes while the answer is on its way.
-            if matches!(step, Step::Leader | Step::Empty)
+            if matches!(step, Step::Call | Step::Empty)
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
             {
@@ -51,10 +49,16 @@ impl Connection {
                 (Step::Paused, _) => self.after_pause(&mut blocked).await?,
                 (Step::Empty, Some(pop)) => self.after_arrival(pop, &mut blocked).await?,
                 (Step::Empty, None) => unreachable!("only a blocking command finds nothing"),
-                (Step::Leader, _) => match self.travel(size).await {
+                (Step::Call, _) => match self.travel(size, Pace::Short).await {
                     Step::Done => return Ok(()),
                     step => step,
                 },
+                (Step::Long, _) if self.session.queue.is_some() => {
+                    match self.travel(size, Pace::Long).await {
+                        Step::Done => return Ok(()),
+                        step => step,
+                    }
+                }
                 (Step::Congested, _) => {
                     self.session.table.decongested().await;
                     self.again(!self.session.table.is_paused())
@@ -220,55 +224,43 @@ impl Connection {
     /// is [`Step::Done`], all commands that have run are consumed.
     ///
     /// Nothing interrupts this wait: a pop that is on its way gets its element, as on Redis.
-    async fn travel(&mut self, size: usize) -> Step {
+    async fn travel(&mut self, size: usize, pace: Pace) -> Step {
         let args = self.parser.args(self.read_buffer.unread());
-        let mut pipeline = Pipeline::new(&self.session, args);
-        if self.singly == 0 {
+        let mut pipeline = Pipeline::new(&mut self.session, args);
+        if self.singly == 0 && pace == Pace::Short {
             self.gather(&mut pipeline, size);
         }
         self.singly = self.singly.saturating_sub(1);
-        if pipeline.len() == 0 {
-            return self.stay();
-        }
-        let sent = pipeline.send(&mut self.session, self.reply.protocol).await;
+        let sent = pipeline.send(&mut self.session, self.reply.protocol, pace).await;
         // The way to the leader is not the commands' run time.
         self.session.meter.restart();
         let failure = match sent {
-            Ok(answer) if pipeline.begins_with_transaction() && Answer::has_failed(&answer) => {
-                return self.stay();
-            }
-            Ok(answer) => match read_answer(&mut self.session, &answer) {
-                Ok(answer) => return self.end_each(&pipeline, answer.replies.map(Ok)),
-                Err(Failure::Long | Failure::Elsewhere(_)) => {
+            Sent::Answered(answer) => match read_answer(&mut self.session, &answer) {
+                Ok(answer) => {
+                    pipeline.take_notes(&mut self.session, &answer.notes).await;
+                    return self
+                        .end_each(pipeline, Results::Replies(answer.replies.peekable()))
+                        .await;
+                }
+                Err(failure) if failure.asks_for_long_run() && pace == Pace::Short => {
+                    pipeline.give_back(&mut self.session);
                     self.parse_again();
                     return Step::Long;
                 }
                 // The commands behind the one that failed have not run, and may still succeed.
                 Err(failure) if Answer::has_failed(&answer) => {
-                    return self.end_each(&pipeline, iter::once(Err(failure)));
+                    return self.end_each(pipeline, Results::First(Some(failure))).await;
                 }
                 Err(failure) => failure,
             },
-            Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))) => {
-                self.session.shared.failure_of(error)
+            Sent::Idle => return self.end_each(pipeline, Results::First(None)).await,
+            Sent::Undone(failure) if pipeline.len() == 1 => {
+                return self.end_each(pipeline, Results::First(Some(failure))).await;
             }
-            Err(error) if error.is_undone() => {
-                return self.refused(self.session.shared.failure_of(error), &pipeline);
-            }
-            Err(error) => self.session.shared.failure_of(error),
+            Sent::Undone(_) => return self.part(pipeline),
+            Sent::Failed(failure) => failure,
         };
-        // The client expects one reply for each command, so the error is repeated.
-        let error = failure.to_string();
-        self.end_each(&pipeline, iter::repeat_with(|| Err(Failure::other(&error))))
-    }
-
-    /// Ends and consumes a MULTI whose transaction is queued on this node.
-    fn stay(&mut self) -> Step {
-        let size = self.parse_again();
-        let args = self.parser.args(self.read_buffer.unread());
-        let step = dispatch::stays(&mut self.session, args, &mut self.reply);
-        self.end(size, true);
-        step
+        self.end_each(pipeline, Results::All(failure.to_string())).await
     }
 
     /// Offers the complete commands behind the current one to a pipeline. Consumes nothing.
@@ -293,15 +285,11 @@ impl Connection {
         advance.expect("the command was parsed before").used
     }
 
-    /// Handles a pipeline that has had no effect. Each may still succeed alone,
+    /// Lets the commands of a pipeline that has had no effect travel alone. Each may still succeed,
     /// for example a delete while the memory is full.
-    fn refused(&mut self, failure: Failure, pipeline: &Pipeline) -> Step {
-        let count = pipeline.len();
-        let is_paused = matches!(failure, Failure::Paused) && self.session.table.is_paused();
-        if count == 1 && !is_paused {
-            return self.end_each(pipeline, iter::once(Err(failure)));
-        }
-        self.singly = if is_paused { 0 } else { count };
+    fn part(&mut self, pipeline: Pipeline) -> Step {
+        self.singly = pipeline.len();
+        pipeline.give_back(&mut self.session);
         let size = self.parse_again();
         let step = self.again(false);
         if let Step::Done = step {
@@ -310,23 +298,23 @@ impl Connection {
         step
     }
 
-    /// Ends the first commands in the read buffer, each with what the leader has answered.
-    fn end_each<'a>(
-        &mut self,
-        pipeline: &Pipeline,
-        ran: impl Iterator<Item = Result<Ended<'a>, Failure>>,
-    ) -> Step {
-        let outcomes = pipeline.outcomes(ran);
-        let count = outcomes.len();
-        for (place, outcome) in outcomes.into_iter().enumerate() {
+    /// Ends the first commands in the read buffer. `ran` has the results of those on data.
+    async fn end_each(&mut self, mut pipeline: Pipeline, mut ran: Results<'_>) -> Step {
+        let mut place = 0;
+        loop {
             let size = self.parse_again();
-            let args = self.parser.args(self.read_buffer.unread());
-            match dispatch::answered(&mut self.session, args, place == 0, outcome, &mut self.reply)
-            {
-                Step::Done => self.end(size, place + 1 == count),
+            let Connection { session, reply, parser, read_buffer, .. } = self;
+            let args = parser.args(read_buffer.unread());
+            match pipeline.end_command(session, place, args, &mut ran, reply).await {
+                Step::Done => place += 1,
                 step => return step,
             }
+            let is_last = !pipeline.has_reached(session, place, &mut ran);
+            self.end(size, is_last);
+            if is_last {
+                assert!(self.session.queue.is_none(), "a transaction travels with its EXEC");
+                return Step::Done;
+            }
         }
-        Step::Done
     }
 }

@@ -1,8 +1,8 @@
 //! Calls: commands that run together as one transaction, on the leader or on a thread of this node.
 
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
+use tokio::time::Instant;
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo::{Node, Refused, WriteError, raw};
 use tombolo_data::{Allowance, Meter, Transaction};
@@ -18,6 +18,15 @@ use crate::resp::statistics::Words;
 
 /// Number of copies of a call on its way to the leader: the call, its request, and their frame.
 const COPIES: usize = 3;
+
+/// The time that a call may take.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// Some milliseconds, on a thread that serves others too. Beyond that the call is undone.
+    Short,
+    /// As long as its data take, on a thread of its own.
+    Long,
+}
 
 /// Returns the header for commands in the selected table whose rights this node has checked.
 #[inline]
@@ -73,10 +82,11 @@ pub(crate) async fn ask_leader(
     session: &mut Session,
     table: &RawTable,
     call: &Call,
-    long: bool,
+    pace: Pace,
     unless_changed: &[&KeyWatch],
 ) -> Result<Arc<[u8]>, WriteError> {
     let argument = call.bytes();
+    let long = pace == Pace::Long;
     let call = raw::Call { key: b"", procedure: PROCEDURE, argument, long, unless_changed };
     call_leader(session, table, call).await
 }
@@ -103,26 +113,33 @@ pub(super) async fn call_leader(
     Ok(answer)
 }
 
-/// Executes a call that only reads, within the short allowance, on this thread.
-pub(crate) fn read_short(session: &mut Session, call: &Call) -> Arc<[u8]> {
-    let answer = session.table.look(|at| {
+/// Executes a call that only reads, on this node's copy of `table`. It passes the barrier of a
+/// strict table first.
+pub(crate) async fn read(
+    session: &mut Session,
+    table: &RawTable,
+    call: Call,
+    pace: Pace,
+) -> Result<Arc<[u8]>, Failure> {
+    session.hold(call.len())?;
+    session.pass_barrier(table).await?;
+    if pace == Pace::Long {
+        return read_long(session, table, call).await;
+    }
+    let answer = table.look(|at| {
         session.meter.allow(at, session.shared.turns.allowance());
         serve(at, session.shared.commands, call.bytes(), &|| false)
     });
     session.meter.count_work();
-    answer.into()
+    Ok(answer.into())
 }
 
-/// Executes a call that only reads, and may take long. It runs on this node's copy of `table`, or
-/// on the leader if writers keep disturbing it here.
-pub(crate) async fn read_long(
+/// Runs a long read on a thread, or on the leader if writers keep disturbing it here.
+async fn read_long(
     session: &mut Session,
     table: &RawTable,
     call: Call,
 ) -> Result<Arc<[u8]>, Failure> {
-    session.hold(call.len())?;
-    // The dispatch has not seen every such read coming: a script may select another table.
-    session.pass_barrier(table).await?;
     let shared = Arc::clone(&session.shared);
     let here = table.clone();
     let read = move || {
@@ -148,7 +165,7 @@ pub(crate) async fn read_long(
     match session.on_a_thread(read).await? {
         Ok(answer) => Ok(answer),
         Err(call) => {
-            let answer = ask_leader(session, table, &call, true, &[]).await;
+            let answer = ask_leader(session, table, &call, Pace::Long, &[]).await;
             answer.map_err(|error| session.shared.failure_of(error))
         }
     }
@@ -215,7 +232,7 @@ pub(crate) async fn catch_up(
     unless_changed: &[&KeyWatch],
 ) -> Result<bool, Failure> {
     let nothing = Call::new(&Header::default());
-    match ask_leader(session, table, &nothing, false, unless_changed).await {
+    match ask_leader(session, table, &nothing, Pace::Short, unless_changed).await {
         Ok(_) => Ok(true),
         Err(WriteError::Refused(Refused::Changed)) => Ok(false),
         Err(error) if error.is_undone() => Err(session.shared.failure_of(error)),
@@ -237,7 +254,7 @@ pub(crate) async fn write_to(
         .or(Err(Refused::TooLarge))?;
     let mut call = Call::new(&Header::default());
     call.push(words.iter().copied().collect::<Command>().args());
-    let answer = ask_leader(session, table, &call, true, unless_changed).await?;
+    let answer = ask_leader(session, table, &call, Pace::Long, unless_changed).await?;
     Ok(Answer::parse(&answer).and_then(|mut answer| match answer.replies.next() {
         Some(Ended::Replied([b'-', error @ ..])) => {
             Err(Failure::other(String::from_utf8_lossy(error).trim_end()))

@@ -67,7 +67,7 @@ pub(crate) fn execute_here(
             }
         }
     };
-    if !matches!(executed, Err(Failure::Long | Failure::Elsewhere(_))) {
+    if !executed.as_ref().is_err_and(Failure::asks_for_long_run) {
         take_notes(session, &mut notes);
     }
     executed.map(Some)

@@ -5,7 +5,7 @@ use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Done, FLUSHES, READ, ScriptKind, WRITE};
 use tombolo_redis::{Answer, Call, Ended, Executed, Header, Portions, check_flush_mode, spec};
 
-use super::calls::{ask_leader, call_leader, pass_on, read_answer, read_long, script_header};
+use super::calls::{Pace, ask_leader, call_leader, pass_on, read, read_answer, script_header};
 use super::declared::Declared;
 use super::flush::flush;
 use crate::databases::Selected;
@@ -66,14 +66,14 @@ async fn attempt(
     declared.add(session, spec, args)?;
     let table = session.table.clone();
     let answer = if writes(spec, args, stored.as_ref()) {
-        let answer = ask_leader(session, &table, &call, true, &[]).await;
+        let answer = ask_leader(session, &table, &call, Pace::Long, &[]).await;
         let is_too_large = matches!(answer, Err(WriteError::Refused(Refused::TooLarge)));
         if is_too_large && spec.has_portions() && !table.is_strict() {
             return remove_in_portions(session, args, reply).await.map(|()| Executed::Replied);
         }
         answer.map_err(|error| session.shared.failure_of(error))?
     } else {
-        read_long(session, &table, call).await?
+        read(session, &table, call, Pace::Long).await?
     };
     let Answer { mut replies, notes } = read_answer(session, &answer)?;
     declared.track(session, &notes);

@@ -18,8 +18,7 @@ mod pop;
 mod transfer;
 
 pub(super) use calls::{
-    ask_leader, catch_up, header, pass_on, procedure, read_answer, read_long, read_short,
-    script_header,
+    Pace, ask_leader, catch_up, header, pass_on, procedure, read, read_answer, script_header,
 };
 pub(super) use declared::Declared;
 pub(super) use flush::flush;

@@ -10,7 +10,7 @@ use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
 use tombolo_redis::{Call, Ended, Header};
 
-use super::calls::{catch_up, read_answer, read_long, write_to};
+use super::calls::{Pace, catch_up, read, read_answer, write_to};
 use crate::databases::has_keys;
 use crate::resp::session::Session;
 
@@ -34,7 +34,7 @@ impl Dump {
         for name in [&b"pexpiretime"[..], b"dump"] {
             call.push([name, key].into_iter().collect::<Command>().args());
         }
-        let answer = read_long(session, table, call).await?;
+        let answer = read(session, table, call, Pace::Long).await?;
         let replies: Vec<_> = read_answer(session, &answer)?.replies.collect();
         let [Ended::Replied([b':', expires @ .., _, _]), Ended::Replied([b'$', dump @ .., _, _])] =
             replies[..]

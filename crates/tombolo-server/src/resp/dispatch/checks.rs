@@ -4,13 +4,15 @@ use std::sync::Arc;
 
 use tombolo::raw::RawTable;
 use tombolo_redis::protocol::{Args, Failure, Protocol};
-use tombolo_redis::spec::{ADMIN, AT_ONCE, Done, LISTENING, NO_AUTH, READ, Spec, WRITE};
+use tombolo_redis::spec::{
+    ADMIN, AT_ONCE, Done, FLUSHES, LISTENING, NO_AUTH, READ, READS_TIME, Spec, WRITE,
+};
 
 use crate::resp::commands::row::Run;
 use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
 use crate::resp::shared::Shared;
-use crate::resp::sources::{Stored, writes};
+use crate::resp::sources::{Stored, is_long_script, writes};
 
 /// Checks that this connection may send a command.
 #[inline]
@@ -84,12 +86,20 @@ pub(super) fn is_table_paused(
     Ok(true)
 }
 
+/// True if a command, and a transaction that has it, skips its short run. All others begin short,
+/// and begin again if their failure [asks for that](Failure::asks_for_long_run).
+#[inline]
+pub(super) fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    // The clients that have caches are told before a flush, which no transaction can undo.
+    spec.has(FLUSHES) || is_long_script(session, spec, args)
+}
+
 /// True if a command reads this node's copy of a strict table, and so needs a barrier first.
 #[inline]
 pub(super) fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // The time of a strict table stands still between the entries of its log.
     session.table.is_strict()
-        && (spec.has(READ | WRITE) || spec.name == "time")
+        && spec.has(READ | WRITE | READS_TIME)
         && !may_write(session, spec, args)
 }
 
@@ -137,6 +147,6 @@ pub(super) fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool 
     match run_of(spec) {
         Run::OnData => writes(spec, args, Stored::named_by(&session.shared, spec, args).as_ref()),
         Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.writes),
-        Run::Now(_) | Run::Later(_) | Run::Waits(_) => spec.has(WRITE),
+        Run::Now(_) | Run::Later(_) | Run::Waits(_) | Run::Multi => spec.has(WRITE),
     }
 }

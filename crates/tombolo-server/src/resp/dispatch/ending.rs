@@ -19,8 +19,8 @@ pub(crate) enum Step {
     Congested,
     /// The command reads a strict table, and waits for a barrier.
     Barrier,
-    /// The command has to travel to the leader.
-    Leader,
+    /// The command has to run in a call: at the leader, or as a transaction that only reads.
+    Call,
     /// The command has to run on a thread of its own.
     Long,
     /// The command waits until the messages of earlier scripts are published.
@@ -51,7 +51,7 @@ pub(crate) fn conclude(
     reply: &mut Reply,
 ) -> Step {
     if let Some(tracking) = &mut session.tracking
-        && !matches!(attempted, Ok(Step::Leader | Step::Long | Step::Later(_)))
+        && !matches!(attempted, Ok(Step::Call | Step::Long | Step::Later(_)))
     {
         tracking.ends(session.writes.current());
     }

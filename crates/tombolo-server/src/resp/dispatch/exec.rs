@@ -1,130 +1,162 @@
-//! EXEC. The commands on data run together as one call. The others, such as PUBLISH, run on this
-//! node once the call has been answered.
+//! EXEC. The commands on data run together, as a part of a pipeline's call. The others, such as
+//! PUBLISH, run on this node once the call has been answered.
 
 use std::collections::HashSet;
 use std::mem::take;
-use std::sync::Arc;
 
-use tombolo::{Refused, WriteError};
-use tombolo_redis::protocol::{Args, Failure, Protocol, Reply, each_command};
+use tombolo::raw::{KeyWatch, RawTable};
+use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
-use tombolo_redis::{Answer, Call, Ended, spec};
+use tombolo_redis::{Notes, spec};
 
 use super::checks::{check, reads_strict_table};
 use super::ending::replace_if_failed;
+use super::results::Results;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
-use crate::resp::data::{
-    Declared, ask_leader, catch_up, execute_here, execute_long, header, pass_on, read_answer,
-    read_long, read_short, script_header,
-};
+use crate::resp::data::{Declared, catch_up, execute_here, execute_long, header, pass_on};
 use crate::resp::session::Session;
 use crate::resp::session::queue::Queue;
 use crate::resp::session::watches::Watches;
 use crate::resp::sources::{Stored, note_use};
 
-/// Size of a call, in bytes, above which no short run is tried.
-const LONG_FROM: usize = 256 << 10;
-
-pub(super) async fn exec(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let queue = session.queue.take().ok_or_else(|| Failure::other("ERR EXEC without MULTI"))?;
-    // The queue has left the session, and is about to be copied.
-    session.hold(3 * queue.bytes + session.watches.held())?;
-    // EXEC ends all watches, whether it succeeds or not.
-    let watches = take(&mut session.watches);
-    let mut declared = Declared::default();
-    let answer = match queue.is_spoiled {
-        true => Err(Failure::other("EXECABORT Transaction discarded because of previous errors.")),
-        false => call(session, &queue, &watches, &mut declared, reply.protocol).await,
-    };
-    let bytes = answer.as_ref().ok().and_then(Option::as_deref);
-    let read = bytes.map(|bytes| read_answer(session, bytes));
-    // The keys are tracked in the transaction's table, which is still selected.
-    if let Some(Ok(read)) = &read {
-        declared.track(session, &read.notes);
-    }
-    session.select(queue.home);
-    let Some(read) = read else { return answer.map(|_| reply.null_array()) };
-    let mut replies = read?.replies;
-    session.empty_outbox().await;
-    let own = session.command;
-    let start = reply.len();
-    reply.array(queue.order.len());
-    for (spec, command) in queue.order {
-        session.command = Some(spec);
-        session.meter.count(spec);
-        match command {
-            Some(command) => {
-                execute_own(session, command.args(), start, reply).await;
-                session.hold(reply.held())?;
-                session.meter.read_clock(&session.shared.statistics);
-                session.give_way().await;
-            }
-            None => match replies.next() {
-                Some(Ended::Replied(replied)) => pass_on(session, spec, replied, reply),
-                Some(Ended::Nothing) | None => reply.null(),
-            },
-        }
-    }
-    session.command = own;
-    Ok(())
+/// A transaction from its EXEC to its reply.
+pub(super) struct Exec {
+    queue: Box<Queue>,
+    watches: Watches,
+    declared: Declared,
+    /// True if a watched key has changed, so that no command runs.
+    is_aborted: bool,
 }
 
-/// Executes the commands on data. Returns their answer, or `None` if a watched key has changed.
-async fn call(
-    session: &mut Session,
-    queue: &Queue,
-    watches: &Watches,
-    declared: &mut Declared,
-    protocol: Protocol,
-) -> Result<Option<Arc<[u8]>>, Failure> {
-    if let Some(place) = &queue.place {
-        session.select(place.clone());
-        // The table may have been dropped since the commands were queued.
-        session.check_open()?;
-    }
-    for text in &queue.scripts {
-        // A script that does not compile fails in its turn.
-        let _ = note_use(session, text).await;
-    }
-    let stored = prepare(session, queue, declared)?;
-    session.hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
-    let rights = session.rights();
-    let header = script_header(session, protocol, &rights, &stored);
-    let mut call = Call::new(&header.for_exec());
-    call.push_raw(queue.on_data.bytes());
-    let table = session.table.clone();
-    let is_short = call.len() <= LONG_FROM;
-    if !queue.writes {
-        for read in watches.tables().chain(queue.place.as_ref().map(|place| &place.table)) {
-            session.pass_barrier(read).await?;
+impl Exec {
+    /// Takes the transaction of a session. EXEC ends all watches, whether it succeeds or not.
+    pub(super) fn take(session: &mut Session) -> Exec {
+        Exec {
+            queue: session.queue.take().expect("the dispatch has seen MULTI"),
+            watches: take(&mut session.watches),
+            declared: Declared::default(),
+            is_aborted: false,
         }
-        let answer =
-            match is_short.then(|| read_short(session, &call)).filter(|it| !Answer::is_long(it)) {
-                Some(answer) => answer,
-                None => read_long(session, &table, call).await?,
-            };
-        // Checked after the reads, so that these have seen the watched keys as they were.
-        return Ok(Some(answer).filter(|_| !watches.have_changed()));
     }
-    if watches.have_changed() {
-        return Ok(None);
+
+    /// Reverses [`Exec::take`], for another attempt.
+    pub(super) fn give_back(self, session: &mut Session) {
+        assert!(session.queue.is_none(), "no command runs between two attempts of an EXEC");
+        session.queue = Some(self.queue);
+        session.watches = self.watches;
     }
-    // The leader of each table checks its keys once more, that of the transaction's table last.
-    for other in watches.tables().filter(|other| other.name() != table.name()) {
-        if !catch_up(session, other, &watches.of(other)).await? {
+
+    pub(super) fn queue(&self) -> &Queue {
+        &self.queue
+    }
+
+    /// Returns true if the transaction only writes data, and depends on nothing else.
+    pub(super) fn is_plain(&self) -> bool {
+        let Queue { writes, is_spoiled, order, .. } = &*self.queue;
+        let is_on_data = order.iter().all(|(_, own)| own.is_none());
+        *writes && !is_spoiled && is_on_data && self.watches.tables().next().is_none()
+    }
+
+    /// Selects the table of the transaction. Returns the scripts and libraries that it names.
+    pub(super) async fn begin(&mut self, session: &mut Session) -> Result<Vec<Stored>, Failure> {
+        let Exec { queue, watches, declared, .. } = self;
+        // The queue has left the session, and is about to be copied.
+        session.hold(3 * queue.bytes + watches.held())?;
+        if queue.is_spoiled {
+            let text = "EXECABORT Transaction discarded because of previous errors.";
+            return Err(Failure::other(text));
+        }
+        if let Some(place) = &queue.place {
+            session.select(place.clone());
+            // The table may have been dropped since the commands were queued.
+            session.check_open()?;
+        }
+        for text in &queue.scripts {
+            // A script that does not compile fails in its turn.
+            let _ = note_use(session, text).await;
+        }
+        let stored = prepare(session, queue, declared)?;
+        session
+            .hold(queue.bytes + stored.iter().map(|it| it.source().text.len()).sum::<usize>())?;
+        Ok(stored)
+    }
+
+    /// Checks the watched keys before a write to `table`, whose leader has to check its own once
+    /// more. Returns these, or `None` if a key has changed.
+    pub(super) async fn watches_for(
+        &self,
+        session: &mut Session,
+        table: &RawTable,
+    ) -> Result<Option<Vec<&KeyWatch>>, Failure> {
+        let watches = &self.watches;
+        if watches.have_changed() {
             return Ok(None);
         }
+        for other in watches.tables().filter(|other| other.name() != table.name()) {
+            if !catch_up(session, other, &watches.of(other)).await? {
+                return Ok(None);
+            }
+        }
+        Ok(Some(watches.of(table)))
     }
-    let watches = watches.of(&table);
-    let mut answer = ask_leader(session, &table, &call, !is_short, &watches).await;
-    if answer.as_ref().is_ok_and(|answer| Answer::is_long(answer)) {
-        answer = ask_leader(session, &table, &call, true, &watches).await;
+
+    /// Returns true if the watched keys are as they were. A transaction that only reads asks after
+    /// its reads, so that these have seen the keys so too.
+    pub(super) async fn watches_hold(&self, session: &mut Session) -> Result<bool, Failure> {
+        for table in self.watches.tables() {
+            session.pass_barrier(table).await?;
+        }
+        Ok(!self.watches.have_changed())
     }
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
-        Err(WriteError::Refused(Refused::Changed)) => Ok(None),
-        Err(error) => Err(session.shared.failure_of(error)),
+
+    /// Notes that a watched key has changed.
+    pub(super) fn abort(&mut self) {
+        self.is_aborted = true;
+    }
+
+    /// Does what the commands on data have left to this node.
+    pub(super) async fn take_notes(&mut self, session: &mut Session, notes: &Notes) {
+        // The keys are tracked in the transaction's table, which is still selected.
+        take(&mut self.declared).track(session, notes);
+        session.empty_outbox().await;
+    }
+
+    /// Runs the commands that are not on data, and writes the reply. `ran` begins with the results
+    /// of the others, or with the failure of the whole transaction.
+    pub(super) async fn end(
+        self,
+        session: &mut Session,
+        ran: &mut Results<'_>,
+        reply: &mut Reply,
+    ) -> Done {
+        let Queue { home, order, .. } = *self.queue;
+        session.select(home);
+        ran.check()?;
+        if self.is_aborted {
+            reply.null_array();
+            return Ok(());
+        }
+        let own = session.command;
+        let start = reply.len();
+        reply.array(order.len());
+        for (spec, command) in order {
+            session.command = Some(spec);
+            session.meter.count(spec);
+            let Some(command) = command else {
+                match ran.take() {
+                    Some(replied) => pass_on(session, spec, replied, reply),
+                    None => reply.null(),
+                }
+                continue;
+            };
+            execute_own(session, command.args(), start, reply).await;
+            session.hold(reply.held())?;
+            session.meter.read_clock(&session.shared.statistics);
+            session.give_way().await;
+        }
+        session.command = own;
+        Ok(())
     }
 }
 
@@ -137,13 +169,11 @@ fn prepare(
 ) -> Result<Vec<Stored>, Failure> {
     let mut names = HashSet::new();
     let mut stored = Vec::new();
-    let mut specs = queue.order.iter().filter(|(_, own)| own.is_none()).map(|(spec, _)| *spec);
     let is_plain = |spec: &Spec| !spec.has(FLUSHES) && !matches!(spec.run, spec::Run::Script(_));
-    if session.tracking.is_none() && specs.clone().all(is_plain) {
+    if session.tracking.is_none() && queue.rows_on_data().all(is_plain) {
         return Ok(stored);
     }
-    each_command(queue.on_data.bytes(), |args| {
-        let spec = specs.next().expect("each queued command has a row");
+    queue.each_on_data(|spec, args| {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         if spec.has(FLUSHES) {
             session.shared.notifier.flushes(&session.table);
@@ -179,19 +209,15 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
             Run::Now(run) => run(session, args, reply),
             Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,
             Run::OnData => {
-                match execute_here(
-                    session,
-                    &header(session, reply.protocol),
-                    spec,
-                    None,
-                    args,
-                    reply,
-                ) {
-                    Err(Failure::Long) => execute_long(session, args, reply).await.map(drop),
+                let header = header(session, reply.protocol);
+                match execute_here(session, &header, spec, None, args, reply) {
+                    Err(failure) if failure.asks_for_long_run() => {
+                        execute_long(session, args, reply).await.map(drop)
+                    }
                     executed => executed.map(drop),
                 }
             }
-            Run::Exec => unreachable!("EXEC is never queued"),
+            Run::Multi | Run::Exec => unreachable!("MULTI and EXEC are never queued"),
         }
     };
     let done = done.await;

@@ -9,9 +9,11 @@ mod ending;
 mod exec;
 mod pipeline;
 mod queueing;
+mod results;
 mod steps;
 
 pub(super) use checks::Pause;
 pub(super) use ending::{Step, conclude, count, refuse_unread};
-pub(super) use pipeline::{Pipeline, answered, stays};
+pub(super) use pipeline::{Pipeline, Sent};
+pub(super) use results::Results;
 pub(super) use steps::{again, begin};

@@ -2,24 +2,29 @@
 //! write of a pipeline would cost a round trip.
 //!
 //! The leader runs them in their order, and each fails alone. So the replies are those that the
-//! commands would get one by one. A transaction travels among them if it is in the input from its
-//! MULTI to its EXEC, and has only commands that could travel alone.
+//! commands would get one by one. The first may be an EXEC, which brings the session's transaction.
+//! A later transaction travels too if it is in the input from its MULTI to its EXEC, and has only
+//! commands that could travel alone. It is queued as any other once the call has been answered.
 
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use tombolo::WriteError;
+use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
-use tombolo_redis::spec::{FLUSHES, Group, Route, Spec};
-use tombolo_redis::{Call, Ended, Header, spec};
+use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
+use tombolo_redis::{Call, Header, Notes, spec};
 
-use super::checks::is_client_paused;
+use super::checks::{begins_long, is_client_paused};
 use super::ending::{Step, conclude, received, show_to_monitors};
-use crate::resp::commands::multi::begin_transaction;
-use crate::resp::data::{ask_leader, header, pass_on, script_header};
+use super::exec::Exec;
+use super::queueing::{begin_transaction, queue};
+use super::results::Results;
+use crate::resp::commands::row::Run;
+use crate::resp::commands::run_of;
+use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
 use crate::resp::session::Session;
-use crate::resp::sources::{Stored, is_long_script, writes};
+use crate::resp::sources::{Stored, writes};
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
 const MOST: usize = 512;
@@ -30,9 +35,11 @@ const MOST_SOURCES: usize = 256 << 10;
 /// Commands for the leader.
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    /// The rows of all commands, MULTI and EXEC included.
+    /// The rows of all commands in the input, MULTI and EXEC included.
     specs: Vec<&'static Spec>,
-    /// The commands on data.
+    /// The transaction of the first command, if that is EXEC.
+    exec: Option<Exec>,
+    /// The commands on data in the input.
     commands: Commands,
     /// The bytes of `commands` that belong to each transaction.
     execs: Vec<Range<usize>>,
@@ -61,29 +68,21 @@ struct Prefix {
     bytes: usize,
 }
 
-/// The result of a command that has travelled.
-pub(crate) enum Outcome<'a> {
-    Ran(Ended<'a>),
-    /// The status that MULTI or a queued command gets.
-    Said(&'static str),
-    /// The results of the commands of a transaction.
-    Exec(Vec<(&'static Spec, Ended<'a>)>),
+/// The result of a pipeline's call.
+pub(crate) enum Sent {
+    Answered(Arc<[u8]>),
+    /// A transaction has run no command on data, and has not failed.
+    Idle,
+    /// Nothing was done, and each command may still succeed alone.
+    Undone(Failure),
+    /// All commands have failed, or their outcome is unknown.
     Failed(Failure),
-}
-
-pub(super) fn is_multi(spec: &Spec) -> bool {
-    spec.name == "multi"
-}
-
-fn is_exec(spec: &Spec) -> bool {
-    spec.name == "exec"
 }
 
 /// True if a transaction of this client needs nothing of its node beside the checks of each
 /// command.
-pub(super) fn takes_transactions(session: &Session) -> bool {
-    session.queue.is_none()
-        && session.watches.tables().next().is_none()
+fn takes_transactions(session: &Session) -> bool {
+    session.watches.tables().next().is_none()
         && session.tracking.is_none()
         && session.table.is_writable()
         && !session.table.is_paused()
@@ -91,14 +90,21 @@ pub(super) fn takes_transactions(session: &Session) -> bool {
 }
 
 impl Pipeline {
-    /// Begins a pipeline with the current command, which needs the leader or is MULTI.
-    pub(crate) fn new(session: &Session, args: Args<'_>) -> Pipeline {
+    /// Begins a pipeline with the current command, which needs the leader or is EXEC.
+    pub(crate) fn new(session: &mut Session, args: Args<'_>) -> Pipeline {
         let spec = session.spec();
         let mut pipeline = Pipeline::default();
-        if is_multi(spec) {
-            pipeline.begin(spec);
+        if let Run::Exec = run_of(spec) {
+            let exec = Exec::take(session);
+            pipeline.is_closed = !exec.is_plain()
+                || !takes_transactions(session)
+                || pipeline.hides_event_of(session, &exec);
+            pipeline.exec = Some(exec);
+            pipeline.specs.push(spec);
+            pipeline.let_all_travel();
             return pipeline;
         }
+        assert!(session.queue.is_none(), "a command after MULTI is queued, and does not travel");
         // A NOLOOP client must learn for each write whether it has changed its keys.
         pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.skips_own);
         pipeline.is_closed |= pipeline.hides_event(session, spec, args);
@@ -106,14 +112,14 @@ impl Pipeline {
         pipeline
     }
 
-    /// Number of commands that travel. It is 0 for a transaction that cannot.
-    pub(crate) fn len(&self) -> usize {
-        self.travelling.specs
+    /// Ends a pipeline that has had no effect, so that its first command can be attempted again.
+    pub(crate) fn give_back(self, session: &mut Session) {
+        self.exec.into_iter().for_each(|exec| exec.give_back(session));
     }
 
-    /// Returns true if the first command is MULTI.
-    pub(crate) fn begins_with_transaction(&self) -> bool {
-        is_multi(self.specs[0])
+    /// Number of commands of the input that travel.
+    pub(crate) fn len(&self) -> usize {
+        self.travelling.specs
     }
 
     /// Offers the client's next command. Returns false if the pipeline ends before it, for example
@@ -127,23 +133,25 @@ impl Pipeline {
             && spec.takes(args.len())
             && session.permits(spec, args).is_ok()
             && !is_client_paused(session, spec, args);
-        match spec.run {
+        match (&spec.run, run_of(spec)) {
             _ if !may_join => false,
-            spec::Run::Data(_) | spec::Run::Pop(_) | spec::Run::Script(_) => {
+            (spec::Run::Data(_) | spec::Run::Pop(_) | spec::Run::Script(_), _) => {
                 self.offer_on_data(session, spec, args)
             }
-            _ if is_multi(spec) && self.open.is_none() && takes_transactions(session) => {
+            (_, Run::Multi) if self.open.is_none() && takes_transactions(session) => {
                 self.begin(spec);
                 true
             }
-            _ => is_exec(spec) && self.end(spec),
+            (_, Run::Exec) => self.end(spec),
+            _ => false,
         }
     }
 
     fn offer_on_data(&mut self, session: &Session, spec: &'static Spec, args: Args<'_>) -> bool {
-        if spec.has(FLUSHES)
+        // The queue of a transaction keeps the commands without keys for this node.
+        if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
-            || is_long_script(session, spec, args)
+            || begins_long(session, spec, args)
         {
             return false;
         }
@@ -162,6 +170,7 @@ impl Pipeline {
     }
 
     fn begin(&mut self, multi: &'static Spec) {
+        assert!(self.open.is_none(), "transactions are not nested");
         self.specs.push(multi);
         self.open = Some(Open { start: self.commands.bytes().len(), writes: false });
     }
@@ -214,93 +223,138 @@ impl Pipeline {
             && (is_script || spec.keys_of(args).any(&mut is_other))
     }
 
-    /// Sends the commands to the leader of the selected table, and returns its answer.
+    /// Calls [`Pipeline::hides_event`] for the writes of a transaction.
+    fn hides_event_of(&mut self, session: &Session, exec: &Exec) -> bool {
+        let mut hides = false;
+        if session.shared.notifier.notices.classes().any() {
+            let _ = exec.queue().each_on_data(|spec, args| {
+                hides |= spec.has(WRITE) && self.hides_event(session, spec, args);
+                Ok(())
+            });
+        }
+        hides
+    }
+
+    /// Executes the commands as one call in the selected table, or in that of the transaction.
     pub(crate) async fn send(
-        &self,
+        &mut self,
         session: &mut Session,
         protocol: Protocol,
-    ) -> Result<Arc<[u8]>, WriteError> {
+        pace: Pace,
+    ) -> Sent {
+        self.try_send(session, protocol, pace).await.unwrap_or_else(Sent::Undone)
+    }
+
+    async fn try_send(
+        &mut self,
+        session: &mut Session,
+        protocol: Protocol,
+        pace: Pace,
+    ) -> Result<Sent, Failure> {
+        if let Some(exec) = &mut self.exec {
+            self.stored.get_or_insert_default().extend(exec.begin(session).await?);
+        }
+        let call = self.call(session, protocol);
+        let table = session.table.clone();
+        let answer = match &self.exec {
+            None => ask_leader(session, &table, &call, pace, &[]).await,
+            Some(exec) if exec.queue().writes => match exec.watches_for(session, &table).await? {
+                Some(watches) => ask_leader(session, &table, &call, pace, &watches).await,
+                None => Err(Refused::Changed.into()),
+            },
+            Some(exec) => {
+                let mut sent = Sent::Idle;
+                if exec.queue().place.is_some() {
+                    sent = Sent::Answered(read(session, &table, call, pace).await?);
+                }
+                if exec.watches_hold(session).await? {
+                    return Ok(sent);
+                }
+                Err(Refused::Changed.into())
+            }
+        };
+        Ok(match (answer, &mut self.exec) {
+            (Ok(answer), _) => Sent::Answered(answer),
+            (Err(WriteError::Refused(Refused::Changed)), Some(exec)) => {
+                exec.abort();
+                Sent::Idle
+            }
+            (Err(error @ (WriteError::NoLeader | WriteError::NoMajority(_))), _) => {
+                Sent::Failed(session.shared.failure_of(error))
+            }
+            (Err(error), _) if error.is_undone() => Sent::Undone(session.shared.failure_of(error)),
+            (Err(error), _) => Sent::Failed(session.shared.failure_of(error)),
+        })
+    }
+
+    /// Encodes the commands that travel, behind those of the session's transaction.
+    fn call(&self, session: &Session, protocol: Protocol) -> Call {
         let rights = self.stored.as_ref().map(|_| session.rights());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),
             Some((rights, stored)) => script_header(session, protocol, rights, stored),
         };
-        let mut call = Call::new(&Header { execs: self.execs.clone(), ..header });
+        let queued = self.exec.as_ref().map(|exec| exec.queue().on_data.bytes());
+        let shift = queued.map_or(0, <[u8]>::len);
+        let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
+        let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
+        let mut call = Call::new(&Header { execs, ..header });
+        call.push_raw(queued.unwrap_or_default());
         call.push_raw(&self.commands.bytes()[..self.travelling.bytes]);
-        let table = session.table.clone();
-        ask_leader(session, &table, &call, false, &[]).await
+        call
     }
 
-    /// Returns the outcomes of the first commands. `ran` has those of the commands on data.
-    pub(crate) fn outcomes<'a>(
+    /// Does what the commands of the session's transaction have left to this node.
+    pub(crate) async fn take_notes(&mut self, session: &mut Session, notes: &Notes) {
+        if let Some(exec) = &mut self.exec {
+            exec.take_notes(session, notes).await;
+        }
+    }
+
+    /// Returns true if the call has reached the command at `place`. `ran` has the results of the
+    /// commands on data from there on.
+    pub(crate) fn has_reached(
         &self,
-        ran: impl Iterator<Item = Result<Ended<'a>, Failure>>,
-    ) -> Vec<(&'static Spec, Outcome<'a>)> {
-        let mut outcomes = Vec::with_capacity(self.len());
-        let mut ran = ran.peekable();
-        let mut specs = self.specs[..self.len()].iter().copied();
-        let mut queued = None;
-        while let Some(spec) = specs.next().filter(|_| queued.is_some() || ran.peek().is_some()) {
-            let outcome = if is_multi(spec) {
-                queued = Some(Vec::new());
-                Outcome::Said("OK")
-            } else if let Some(all) = queued.take_if(|_| is_exec(spec)) {
-                all.into_iter()
-                    .collect::<Result<_, _>>()
-                    .map_or_else(Outcome::Failed, Outcome::Exec)
-            } else if let Some(queued) = &mut queued {
-                queued.extend(ran.next().map(|ended| Ok((spec, ended?))));
-                Outcome::Said("QUEUED")
-            } else {
-                match ran.next() {
-                    // A later command that has found nothing gets its own turn, and waits then.
-                    Some(Ok(Ended::Nothing)) if !outcomes.is_empty() => break,
-                    Some(ended) => ended.map_or_else(Outcome::Failed, Outcome::Ran),
-                    None => break,
-                }
-            };
-            outcomes.push((spec, outcome));
-        }
-        outcomes
+        session: &Session,
+        place: usize,
+        ran: &mut Results<'_>,
+    ) -> bool {
+        place < self.len() && (ran.has_more() || session.queue.is_some())
     }
-}
 
-/// Ends a command of a pipeline with what the leader has answered. The first one is the current
-/// command. The others pass here in the place of [`begin`](super::begin).
-pub(crate) fn answered(
-    session: &mut Session,
-    args: Args<'_>,
-    is_first: bool,
-    (spec, outcome): (&'static Spec, Outcome<'_>),
-    reply: &mut Reply,
-) -> Step {
-    if !is_first {
-        received(session, Some(spec));
-        session.meter.starts(&session.shared.statistics, spec);
-        show_to_monitors(session, spec, args);
-    }
-    let start = reply.begin(usize::MAX);
-    match outcome {
-        Outcome::Ran(Ended::Replied(replied)) => pass_on(session, spec, replied, reply),
-        Outcome::Ran(Ended::Nothing) => return conclude(session, Ok(Step::Empty), start, reply),
-        Outcome::Failed(failure) => return conclude(session, Err(failure), start, reply),
-        Outcome::Said(status) => reply.simple(status),
-        Outcome::Exec(all) => {
-            reply.array(all.len());
-            for (spec, ended) in all {
-                match ended {
-                    Ended::Replied(replied) => pass_on(session, spec, replied, reply),
-                    Ended::Nothing => reply.null(),
-                }
+    /// Ends the command at `place` with the next results of `ran`. The first one is the current
+    /// command. The others pass here in the place of [`begin`](super::begin).
+    pub(crate) async fn end_command(
+        &mut self,
+        session: &mut Session,
+        place: usize,
+        args: Args<'_>,
+        ran: &mut Results<'_>,
+        reply: &mut Reply,
+    ) -> Step {
+        assert!(place < self.len(), "only a command that has travelled gets its reply here");
+        let spec = self.specs[place];
+        let start = reply.begin(usize::MAX);
+        if place > 0 {
+            received(session, Some(spec));
+            show_to_monitors(session, spec, args);
+            if session.queue.is_some() && !spec.has(AT_ONCE) {
+                let queued = queue(session, Ok(spec), args, reply);
+                return conclude(session, queued, start, reply);
             }
+            session.meter.starts(&session.shared.statistics, spec);
         }
+        let ended = match run_of(spec) {
+            Run::Multi => begin_transaction(session, reply),
+            Run::Exec => {
+                let exec = self.exec.take().unwrap_or_else(|| Exec::take(session));
+                exec.end(session, ran, reply).await.map(|()| Step::Done)
+            }
+            _ => ran.check().map(|()| {
+                let replied = ran.take().inspect(|replied| pass_on(session, spec, replied, reply));
+                if replied.is_some() { Step::Done } else { Step::Empty }
+            }),
+        };
+        conclude(session, ended, start, reply)
     }
-    conclude(session, Ok(Step::Done), start, reply)
-}
-
-/// Ends a MULTI whose transaction does not travel in a pipeline. Its commands are queued here.
-pub(crate) fn stays(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Step {
-    let start = reply.begin(usize::MAX);
-    let begun = begin_transaction(session, args, reply);
-    conclude(session, begun.map(|()| Step::Done), start, reply)
 }

@@ -1,10 +1,11 @@
 //! The commands between MULTI and EXEC.
 
+use crate::resp::session::queue::Queue;
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec;
 use tombolo_redis::spec::{Done, READ, Route, ScriptKind, Spec, WRITE};
 
-use super::checks::may_write;
+use super::checks::{begins_long, may_write};
 use super::ending::Step;
 use crate::databases::Selected;
 use crate::resp::commands::row::{Run, boxed};
@@ -13,6 +14,19 @@ use crate::resp::session::Session;
 
 /// Approximate memory of a queued command besides its words, in bytes.
 const OVERHEAD: usize = 64;
+
+/// Size of the commands on data, in bytes, above which no short run is tried.
+const LONG_FROM: usize = 256 << 10;
+
+/// MULTI.
+pub(super) fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, Failure> {
+    if session.queue.is_some() {
+        return Err(Failure::other("ERR MULTI calls can not be nested"));
+    }
+    session.queue = Some(Box::new(Queue::new(session.selected())));
+    reply.ok();
+    Ok(Step::Done)
+}
 
 /// Queues a command if it has passed its checks. As in Redis, a refusal spoils the transaction.
 pub(super) fn queue(
@@ -51,6 +65,7 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
         session.check_has_keys()?;
     }
     let writes = is_on_data && may_write(session, spec, args);
+    let is_long = begins_long(session, spec, args);
     let Session { queue: Some(queue), table, number, .. } = session else {
         unreachable!("the dispatch queues only after MULTI");
     };
@@ -73,5 +88,6 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
     queue.on_data.push(args.from(0));
     queue.order.push((spec, None));
     queue.writes |= writes;
+    queue.is_long |= is_long || queue.on_data.bytes().len() > LONG_FROM;
     Ok(())
 }

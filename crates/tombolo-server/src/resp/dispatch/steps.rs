@@ -3,19 +3,17 @@
 use tombolo_data::Order;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
 use tombolo_redis::spec;
-use tombolo_redis::spec::{AT_ONCE, FLUSHES, Group, READ, Route, Spec, WRITE};
+use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
 
-use super::checks::{check, is_client_paused, is_table_paused, reads_strict_table};
+use super::checks::{begins_long, check, is_client_paused, is_table_paused, reads_strict_table};
 use super::ending::{Step, conclude, received, show_to_monitors};
-use super::exec::exec;
-use super::pipeline::{is_multi, takes_transactions};
-use super::queueing::queue;
+use super::queueing::{begin_transaction, queue};
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of};
 use crate::resp::data::{execute_here, header, script_header, transfer};
 use crate::resp::session::Session;
 use crate::resp::session::wanted::Wanted;
-use crate::resp::sources::{Stored, is_long_script, writes};
+use crate::resp::sources::{Stored, writes};
 
 /// Runs a command that has just arrived, as far as possible without waiting.
 #[inline]
@@ -99,7 +97,7 @@ fn attempt(
     let start = reply.len();
     match run_of(spec) {
         Run::OnData => match on_data(session, spec, args, reply) {
-            Err(Failure::Long | Failure::Elsewhere(_)) => Ok(Step::Long),
+            Err(failure) if failure.asks_for_long_run() => Ok(Step::Long),
             // The table was paused after the check above.
             Err(Failure::Paused) if !session.holds_pause(&session.table) => {
                 reply.truncate(start);
@@ -108,15 +106,17 @@ fn attempt(
             attempted => attempted,
         },
         _ if session.outbox.held() > 0 => Ok(Step::BehindMessages),
-        // The rest of the transaction may be in the input, and travel with the commands behind it.
-        Run::Now(_) if is_multi(spec) && takes_transactions(session) => Ok(Step::Leader),
         Run::Now(run) => {
             reply.begin(session.shared.max_own_reply());
             run(session, args, reply).map(|()| Step::Done)
         }
         Run::Later(run) => Ok(Step::Later(run)),
         Run::Waits(run) => Ok(Step::Waits(run)),
-        Run::Exec => Ok(Step::Later(boxed!(exec))),
+        Run::Multi => begin_transaction(session, reply),
+        Run::Exec => match &session.queue {
+            None => Err(Failure::other("ERR EXEC without MULTI")),
+            Some(queue) => Ok(if queue.is_long { Step::Long } else { Step::Call }),
+        },
     }
 }
 
@@ -138,8 +138,7 @@ fn on_data(
     }
     let order = match spec.route(args) {
         Route::Transfer(_) => return Ok(Step::Later(boxed!(transfer))),
-        // The clients that have caches are told before a flush, which no transaction can undo.
-        _ if spec.has(FLUSHES) || is_long_script(session, spec, args) => return Ok(Step::Long),
+        _ if begins_long(session, spec, args) => return Ok(Step::Long),
         Route::Read => None,
         Route::Write => Some(Order::Table),
         Route::Leader => Some(Order::Leader),
@@ -153,7 +152,7 @@ fn on_data(
     } else {
         execute_here(session, &header(session, reply.protocol), spec, order, args, reply)?
     };
-    Ok(executed.map_or(Step::Leader, Step::from))
+    Ok(executed.map_or(Step::Call, Step::from))
 }
 
 fn unknown(session: &mut Session, args: Args<'_>) -> Failure {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Node, Receipt, WatchEvent};
 use tombolo_data::{Aspect, Subject};
+use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
 use self::caches::Written;
@@ -166,7 +167,7 @@ impl Notifier {
                 reading: Mutex::new(Reading { watch, endings: Endings::default(), skips, task }),
             });
             // The task must not keep the node running.
-            tokio::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
+            task::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
             followed
         });
         Arc::clone(followed)

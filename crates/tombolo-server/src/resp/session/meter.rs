@@ -2,8 +2,9 @@
 
 use std::mem::take;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tombolo_data::{Allowance, Transaction};
 use tombolo_redis::Notes;
 use tombolo_redis::spec::Spec;

@@ -1,7 +1,7 @@
 //! The commands that were queued since MULTI.
 
-use tombolo_redis::protocol::{Command, Commands};
-use tombolo_redis::spec::Spec;
+use tombolo_redis::protocol::{Args, Command, Commands, each_command};
+use tombolo_redis::spec::{Done, Spec};
 
 use crate::databases::Selected;
 
@@ -21,6 +21,8 @@ pub(crate) struct Queue {
     pub(crate) bytes: usize,
     /// True if a command on data may write.
     pub(crate) writes: bool,
+    /// True if the commands on data are known to need a long run.
+    pub(crate) is_long: bool,
     /// True if a command was refused, so that EXEC has to fail.
     pub(crate) is_spoiled: bool,
 }
@@ -35,7 +37,24 @@ impl Queue {
             scripts: Vec::new(),
             bytes: 0,
             writes: false,
+            is_long: false,
             is_spoiled: false,
         }
+    }
+
+    /// Returns the rows of the commands on data.
+    pub(crate) fn rows_on_data(&self) -> impl Iterator<Item = &'static Spec> {
+        self.order.iter().filter(|(_, own)| own.is_none()).map(|(spec, _)| *spec)
+    }
+
+    /// Calls `visit` for each command on data, until it fails.
+    pub(crate) fn each_on_data(
+        &self,
+        mut visit: impl FnMut(&'static Spec, Args<'_>) -> Done,
+    ) -> Done {
+        let mut rows = self.rows_on_data();
+        each_command(self.on_data.bytes(), |args| {
+            visit(rows.next().expect("each queued command has a row"), args)
+        })
     }
 }

@@ -1,8 +1,8 @@
 //! The login of a session, and the check of its rights.
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo_redis::Refusal;
 use tombolo_redis::acl::{Denied, Request, User};

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo::raw::{Account, RawTable};
+use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::{Done, REMOVES, Spec};
 
@@ -197,7 +198,7 @@ impl Session {
         work: impl FnOnce() -> R + Send + 'static,
     ) -> Result<R, Failure> {
         let turn = self.shared.turns.of_thread(&self.login.name).await;
-        let done = tokio::task::spawn_blocking(move || {
+        let done = task::spawn_blocking(move || {
             // The turn ends with the work, even if the connection is closed before.
             let _turn = turn;
             work()

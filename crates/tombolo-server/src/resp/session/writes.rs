@@ -65,6 +65,7 @@ impl Writes {
     #[inline]
     pub(crate) fn wrote_to_selected(&mut self, table: &RawTable, receipt: Receipt) {
         let slot = self.selected.unwrap_or_else(|| self.slot(table, receipt, false));
+        debug_assert_eq!(self.latest[slot].table.name(), table.name(), "SELECT ends the slot");
         self.selected = Some(slot);
         self.hold(slot, receipt);
     }
@@ -177,6 +178,10 @@ impl Writes {
     /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write
     /// that is not acknowledged in time. Returns the places of these writes.
     pub(crate) async fn settle(&mut self, settings: &Settings, reply: &mut Reply) -> Vec<usize> {
+        debug_assert!(
+            self.pending.iter().all(|write| self.latest[write.slot].is_awaited),
+            "no reply leaves before its write was waited for"
+        );
         let began = Instant::now();
         let deadline = began + settings.ack_timeout;
         let mut has_all = true;

@@ -3,24 +3,29 @@
 pub mod redis;
 pub mod typed;
 pub mod web;
+pub mod wire;
 
 use std::{
-    io::{Read, Write},
-    net::{Shutdown, SocketAddr, TcpStream},
+    io::{BufRead, Read, Write},
+    net::{Shutdown, SocketAddr},
     path::Path,
-    sync::mpsc,
-    thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use serde_json::{Map, Value};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo::status::Verdict;
 use tombolo::{Consistency, Node, NodeBuilder};
+use tombolo_platform::net::Listener;
+use tombolo_platform::task::{self, Runtime};
 use tombolo_server::{
     http,
     resp::{self, Address, SentinelPort, Settings},
 };
+use wire::Wire;
 
 /// A node with its Redis and HTTP ports. Dropping it stops all of them.
 pub struct Server {
@@ -29,7 +34,8 @@ pub struct Server {
     pub sentinel: Option<SocketAddr>,
     pub node: Node,
     stop: CancellationToken,
-    thread: Option<JoinHandle<()>>,
+    serving: JoinHandle<()>,
+    _runtime: oneshot::Sender<()>,
 }
 
 impl Server {
@@ -60,40 +66,33 @@ impl Server {
         named_after_loss: Option<Duration>,
     ) -> Server {
         let stop = CancellationToken::new();
-        let (tell, told) = mpsc::channel();
+        let (tell, told) = oneshot::channel();
         let token = stop.clone();
 
-        let thread = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(async {
-                let listen = "127.0.0.1:0".parse().unwrap();
-                let node = builder.listen(listen).start();
-                let node = node.await.expect("the node starts");
-                let socket = tokio::net::TcpSocket::new_v4().unwrap();
-                socket.bind(listen).unwrap();
-                // Long enough for ten thousand clients that connect at once.
-                let listener = socket.listen(16_384).unwrap();
-                let web = tokio::net::TcpListener::bind(listen).await.unwrap();
-                let address = listener.local_addr().unwrap();
-                let sentinel = named_after_loss.map(|time| sentinel_port(address, time));
-                let of_sentinel = sentinel.as_ref().map(|it| it.listener.local_addr().unwrap());
-                let ports = (address, web.local_addr().unwrap(), of_sentinel);
-                tell.send((ports, node.clone())).unwrap();
-                let refusals = settings.refusals.clone();
-                let access = http::Access { refusals, ..http::Access::default() };
-                let activity = settings.activity.clone();
-                let settings_of_http =
-                    http::Settings { access, drills, activity, ..http::Settings::default() };
-                let web = http::run(web, node.clone(), settings_of_http, token.clone());
-                let redis = resp::run(listener, sentinel, node.clone(), settings, token);
-                let (web, redis) = tokio::join!(web, redis);
-                web.expect("HTTP runs");
-                redis.expect("the server runs");
-                node.leave().await;
-            });
+        let (runtime, _runtime) = Runtime::start("server").unwrap();
+        let serving = runtime.spawn(async move {
+            let node = builder.listen(any_port()).start().await.expect("the node starts");
+            let listener = listen();
+            let web = listen();
+            let address = listener.local_addr().unwrap();
+            let sentinel = named_after_loss.map(|time| sentinel_port(address, time));
+            let of_sentinel = sentinel.as_ref().map(|it| it.listener.local_addr().unwrap());
+            let ports = (address, web.local_addr().unwrap(), of_sentinel);
+            tell.send((ports, node.clone())).unwrap();
+            let refusals = settings.refusals.clone();
+            let access = http::Access { refusals, ..http::Access::default() };
+            let activity = settings.activity.clone();
+            let settings_of_http =
+                http::Settings { access, drills, activity, ..http::Settings::default() };
+            let web = http::run(web, node.clone(), settings_of_http, token.clone());
+            let redis = resp::run(listener, sentinel, node.clone(), settings, token);
+            let (web, redis) = tokio::join!(web, redis);
+            web.expect("HTTP runs");
+            redis.expect("the server runs");
+            node.leave().await;
         });
-        let ((address, http, sentinel), node) = told.recv().unwrap();
-        Server { address, http, sentinel, node, stop, thread: Some(thread) }
+        let ((address, http, sentinel), node) = task::block_on(told).unwrap();
+        Server { address, http, sentinel, node, stop, serving, _runtime }
     }
 
     pub fn connect(&self) -> Client {
@@ -111,41 +110,43 @@ impl Server {
     }
 }
 
+fn any_port() -> SocketAddr {
+    "127.0.0.1:0".parse().unwrap()
+}
+
+fn listen() -> Listener {
+    tombolo_platform::current().listen(any_port()).unwrap()
+}
+
 fn sentinel_port(data: SocketAddr, named_after_loss: Duration) -> SentinelPort {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind(SocketAddr::new(data.ip(), 0)).unwrap();
+    let listener = listen();
     let told = |it: SocketAddr| Address { host: it.ip().to_string(), port: it.port() };
     SentinelPort {
         names: vec!["shop".to_owned()],
         data: told(data),
-        address: told(socket.local_addr().unwrap()),
+        address: told(listener.local_addr().unwrap()),
         named_after_loss,
-        listener: socket.listen(128).unwrap(),
+        listener,
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.stop.cancel();
-        if let Some(Err(panic)) = self.thread.take().map(JoinHandle::join)
-            && !thread::panicking()
-        {
-            std::panic::resume_unwind(panic);
+        if !std::thread::panicking() {
+            task::block_on(&mut self.serving).expect("the server ends without a panic");
         }
     }
 }
 
 /// A client connection.
 pub struct Client {
-    pub stream: TcpStream,
+    pub stream: Wire,
 }
 
 impl Client {
-    fn connect(address: SocketAddr) -> Client {
-        let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-        stream.set_nodelay(true).unwrap();
-        Client { stream }
+    pub fn connect(address: SocketAddr) -> Client {
+        Client { stream: Wire::connect(address) }
     }
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
@@ -239,10 +240,8 @@ impl Client {
     /// Reads the next line, without its end.
     pub fn line(&mut self) -> String {
         let mut line = Vec::new();
-        let mut byte = [0];
         while !line.ends_with(b"\r\n") {
-            self.stream.read_exact(&mut byte).unwrap();
-            line.push(byte[0]);
+            assert_ne!(self.stream.read_until(b'\n', &mut line).unwrap(), 0, "the input ends");
         }
         String::from_utf8_lossy(&line[..line.len() - 2]).into_owned()
     }
@@ -268,7 +267,7 @@ impl Client {
         let mut rest = Vec::new();
         let result = self.stream.read_to_end(&mut rest);
         assert!(result.is_ok() && rest.is_empty(), "{result:?} {}", show(&rest));
-        let _ = self.stream.shutdown(Shutdown::Both);
+        let _ = self.stream.socket().shutdown(Shutdown::Both);
     }
 }
 
@@ -367,7 +366,7 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
         assert!(begun.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
-        thread::sleep(Duration::from_millis(20));
+        task::sleep(Duration::from_millis(20));
     }
 }
 

@@ -37,7 +37,7 @@ impl Redis {
     }
 
     pub fn connect(&self) -> Client {
-        Client { stream: TcpStream::connect(self.1).unwrap() }
+        Client::connect(self.1)
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::{
     io::{Read, Write},
-    net::{SocketAddr, TcpStream},
-    time::Duration,
+    net::SocketAddr,
 };
 
 use serde_json::Value;
+
+use super::wire::Wire;
 
 /// The status code and the body of one request. It is addressed to the host of `headers`, if that
 /// has one.
@@ -17,8 +18,7 @@ pub fn request(
     headers: &str,
     body: &str,
 ) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let mut stream = Wire::connect(address);
     let has_host = headers.contains("Host:");
     let host = if has_host { String::new() } else { format!("Host: {address}\r\n") };
     let head = format!(

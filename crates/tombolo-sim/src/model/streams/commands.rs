@@ -143,7 +143,10 @@ impl Step<'_> {
             ["XGROUP", "CREATE", _, name, ..] if self.stream.groups.contains_key(name) => {
                 return Err("BUSYGROUP");
             }
-            ["XGROUP", "CREATE", _, name, after, ..] => self.define(name, after),
+            ["XGROUP", "CREATE", _, name, after, ..] => {
+                self.events.push(Event::Create(name.to_string()));
+                self.define(name, after)
+            }
             ["XGROUP", "SETID", _, name, after] => {
                 self.group(name)?;
                 self.define(name, after)

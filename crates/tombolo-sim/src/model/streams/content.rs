@@ -42,6 +42,8 @@ pub(crate) enum Event {
     Delete,
     /// The key gets this deadline.
     Expire(u64),
+    /// A group is created under a name that had none. Its definition follows.
+    Create(String),
     /// A group is created or moved.
     Define(String),
     /// A group is destroyed.

@@ -294,9 +294,13 @@ impl StreamHistory {
         let last: Vec<At> = known().filter(is_last).collect();
         // A group that is created or moved delivers again what was waived before.
         let counts = |at: At| last.iter().any(|defined| self.knew(*defined, at) != Known::Wholly);
+        // The record of a delivery may be lost with the leader that made it (rule 16).
         let was_delivered = |id: &Id| {
             let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
-            all.any(|(at, .., made)| counts(*at) && self.may_lack_record(witness, key, *at, *made))
+            all.any(|(at, .., made)| {
+                let is_lost = witness.has_lost && witness.knows[*made] != Known::Wholly;
+                counts(*at) && (is_lost || self.was_deleted_early(key, group, *at))
+            })
         };
         let is_done = |id: &Id| {
             delivered.contains(id)
@@ -316,16 +320,20 @@ impl StreamHistory {
         Err(("a group delivers every entry", text))
     }
 
-    /// Tests if a `delivery` may have ended although no client has seen it pending: its record was
-    /// lost with the leader of the transaction that `made` it (rule 16), or deleted by a node that
-    /// did not have the group yet.
-    fn may_lack_record(&self, witness: &Witness, key: &Key, delivery: At, made: usize) -> bool {
-        let deletes = |(at, event): &(At, Event)| {
-            *event == Event::Delete
-                && self.writings[at.by].has_holes
-                && self.knew(*at, delivery) > Known::No
+    /// Tests if a node that had the record of a `delivery`, and did not have its group yet, has
+    /// deleted the stream, or has created a group of that name which a client then removed.
+    fn was_deleted_early(&self, key: &Key, group: &str, delivery: At) -> bool {
+        let had_record =
+            |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Known::No;
+        let all = |wanted: Event| {
+            key.events.iter().filter(move |(_, event)| *event == wanted).map(|(at, _)| *at)
         };
-        witness.has_lost && witness.knows[made] != Known::Wholly || key.events.iter().any(deletes)
+        let is_removed = |created: At| {
+            let mut removals = all(Event::Delete).chain(all(Event::Destroy(group.to_string())));
+            removals.any(|at| self.knew(at, created) == Known::Wholly)
+        };
+        all(Event::Delete).any(|at| had_record(&at))
+            || all(Event::Create(group.to_string())).filter(had_record).any(is_removed)
     }
 
     /// Checks at the end that a stream has counted each entry once.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::{Declaration, Kind, Node, NodeBuilder, Record, Table};
+use tombolo_world::{apply, simulated};
 
 /// Keys for which a resolver was called.
 type Asked = Arc<Mutex<BTreeSet<String>>>;
@@ -71,18 +72,18 @@ async fn the_highest_stays(declaration: Declaration) {
     equal(&ages.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_typed_resolver_is_asked_for_the_keys_in_conflict_alone() {
     the_highest_stays(declared("resolve(highest)")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_keys_of_an_ordered_table_are_read_by_its_typed_resolver() {
     let declaration = Declaration { kind: Kind::OrderedSet, ..declared("resolve(highest)") };
     the_highest_stays(declaration).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn every_fragment_of_a_table_has_the_resolver() {
     the_highest_stays(Declaration { fragments: 4, ..declared("resolve(highest)") }).await;
 }
@@ -102,7 +103,7 @@ impl Record for User {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
     let describe = |name: &str| {
         builder(name).resolver_of("users", |name: &String, users: Vec<User>| {
@@ -133,7 +134,7 @@ async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
     assert_eq!(users[0].len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_bag_with_a_resolver_is_refused() {
     let node = crate::common::start("n1", &[]).await;
     let bag = Declaration { kind: Kind::Bag, ..declared("resolve(highest)") };

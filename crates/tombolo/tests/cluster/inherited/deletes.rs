@@ -4,6 +4,7 @@ use super::{assert_read, declare, declared, later, rejoin, remove, split, write}
 use crate::common::{builder, cluster, equal, heal_all, start, tables, until, value, whole};
 use tombolo::raw::RawTable;
 use tombolo::{Declaration, Node};
+use tombolo_world::{apply, simulated};
 
 const POLICIES: [&str; 5] =
     ["last_writer_wins", "newest", "merge_only", "last_version(/v)", "last_modified"];
@@ -21,7 +22,7 @@ async fn rejoin_all(nodes: &[Node], all: &[Vec<RawTable>]) {
     rejoin(nodes, &all).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn inserts_and_deletes_of_one_side_reach_both_under_every_policy() {
     let (nodes, _) = cluster(3).await;
     let all = one_of_each(&nodes).await;
@@ -74,7 +75,7 @@ async fn inserts_and_deletes_of_one_side_reach_both_under_every_policy() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_an_insert_and_a_delete_the_later_stays_or_what_the_delete_never_saw() {
     let (nodes, _) = cluster(2).await;
     let all = one_of_each(&nodes).await;

@@ -1,13 +1,14 @@
 //! Discovery back-ends whose answers change, and the status of the addresses that they find.
 
 use super::{assert_read, split, write};
-use crate::common::{PATIENCE, builder, equal, heal_all, start, tables, until, whole};
+use crate::common::{PATIENCE, builder, equal, heal_all, silent_port, start, tables, until, whole};
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use tombolo::discovery::{Discovery, DiscoveryError, Found};
 use tombolo::status::{DiscoveryPhase, DownReason, Reach};
 use tombolo::{Declaration, Node, NodeBuilder, NodeEvent};
+use tombolo_world::{apply, simulated};
 
 /// A back-end whose answer, a list of addresses or an error, is set by the test.
 #[derive(Clone)]
@@ -70,11 +71,11 @@ fn phase(node: &Node) -> DiscoveryPhase {
 
 /// Returns an address at which nothing listens.
 fn nowhere() -> String {
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let closed = silent_port();
     closed.local_addr().unwrap().to_string()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_registry_that_fails_at_first_is_prepared_and_asked_again_until_it_answers() {
     let first = start("n1", &[]).await;
     let registry = Registry::says(Err("the database is starting".to_owned()));
@@ -138,7 +139,7 @@ async fn a_registry_that_fails_and_then_hangs_is_told_with_its_error() {
     assert_eq!(error.as_deref(), Some("the database is starting"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them() {
     let registry = Registry::says(Ok(Vec::new()));
     let another = Registry::says(Ok(Vec::new()));
@@ -175,7 +176,7 @@ async fn nodes_appear_as_the_registry_names_them_and_stay_when_it_forgets_them()
     whole(&nodes).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_address_where_nobody_is_holds_up_nobody_and_goes_with_the_registrys_word() {
     let first = start("n1", &[]).await;
     let bad = nowhere();
@@ -205,7 +206,7 @@ async fn an_address_where_nobody_is_holds_up_nobody_and_goes_with_the_registrys_
     until("it is named", || at(&bad) == Some(Reach::Linked("n3".to_owned()))).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn tables_that_are_declared_later_or_twice_are_joined() {
     let first = start("n1", &[]).await;
     let second = start("n2", &[&first]).await;
@@ -237,7 +238,7 @@ async fn tables_that_are_declared_later_or_twice_are_joined() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_is_cut_off_is_unavailable_remembered_and_available_again() {
     let first = start("n1", &[]).await;
     let second = start("n2", &[&first]).await;

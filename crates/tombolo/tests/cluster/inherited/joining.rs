@@ -1,7 +1,7 @@
 //! Clusters that ran separately and meet for the first time.
 
 use super::{assert_read, declare, declared, everywhere, greatest, later, remove, write};
-use crate::common::{PATIENCE, builder, equal, start, tables, until, whole};
+use crate::common::{PATIENCE, builder, equal, free_address, start, tables, until, whole};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tombolo::conflict::{Resolution, Sibling};
@@ -9,6 +9,7 @@ use tombolo::discovery::File;
 use tombolo::raw::RawTable;
 use tombolo::status::Verdict;
 use tombolo::{Ack, Node, NodeBuilder};
+use tombolo_world::{apply, simulated};
 
 type Asked = Arc<Mutex<BTreeSet<String>>>;
 
@@ -97,7 +98,7 @@ async fn go_on(tables: &[RawTable]) {
     equal(tables).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_empty_node_that_knows_two_strangers_brings_them_together() {
     let strangers = [start("n1", &[]).await, start("n2", &[]).await];
     let policies = ["last_writer_wins", "newest", "merge_only", "last_version(/v)"];
@@ -133,9 +134,9 @@ async fn an_empty_node_that_knows_two_strangers_brings_them_together() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_is_told_to_join_itself_stays_what_it_was() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = free_address();
     let myself = builder("n1").listen(free).join([free.to_string()]).start().await.unwrap();
     let table = tables(std::slice::from_ref(&myself), "t").await.pop().unwrap();
     write(&table, "k", "v").await;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Node, NodeBuilder, Table, WriteError};
+use tombolo_world::{apply, simulated};
 
 type Ages = Table<String, u32>;
 
@@ -33,7 +34,7 @@ async fn with_leader() -> (Vec<Node>, Vec<Ages>, Freezer) {
     (nodes, ages, freezer)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn insert_new_refuses_an_existing_key_on_every_node() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
@@ -53,7 +54,7 @@ async fn insert_new_refuses_an_existing_key_on_every_node() {
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(42)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_two_that_insert_at_the_same_moment_one_is_told_of_the_other() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
@@ -71,7 +72,7 @@ async fn of_two_that_insert_at_the_same_moment_one_is_told_of_the_other() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn atomic_inserts_overwrite_each_other_in_one_order_on_all_nodes() {
     let (nodes, _) = cluster(3).await;
     let ages = ages(&nodes).await;
@@ -134,7 +135,7 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     assert_eq!(nodes[1].leader(), "n2");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn writers_that_go_on_hear_of_no_failure_when_the_leader_says_goodbye() {
     let (nodes, _) = cluster(3).await;
     let ages = ages(&nodes).await;
@@ -160,7 +161,7 @@ async fn writers_that_go_on_hear_of_no_failure_when_the_leader_says_goodbye() {
     assert_eq!(nodes[2].leader(), "n2");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_leader_is_the_same_everywhere_and_another_when_it_goes_or_a_lower_name_comes() {
     let (mut nodes, mut shared) = cluster(3).await;
     let led_by = |nodes: &[Node], shared: &[RawTable], name: &str| {
@@ -179,7 +180,7 @@ async fn the_leader_is_the_same_everywhere_and_another_when_it_goes_or_a_lower_n
     until("n2 leads again", || led_by(&nodes, &shared, "n2")).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader() {
     let second = start("n2", &[]).await;
     let third = start("n3", &[&second]).await;
@@ -212,7 +213,7 @@ async fn a_pending_insert_new_does_not_overwrite_the_record_of_a_joining_leader(
     assert_eq!((made, of_alice(&all[0])), (false, Some(33)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_insert_on_a_node_that_has_ended_says_so() {
     let (nodes, _) = cluster(2).await;
     let ages = ages(&nodes).await;
@@ -223,7 +224,7 @@ async fn an_insert_on_a_node_that_has_ended_says_so() {
     assert!(ages[1].insert_new("alice", &33).await.unwrap());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_atomic_insert_waits_while_the_leaders_table_is_paused_and_others_go_on() {
     let (nodes, shared) = cluster(2).await;
     let ages = ages(&nodes).await;
@@ -274,7 +275,7 @@ async fn hooked(seen: &Seen) -> [Node; 3] {
     nodes
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_that_is_called_for_a_silent_leader_sees_the_next() {
     let seen = Seen::default();
     let [first, second, third] = hooked(&seen).await;
@@ -284,7 +285,7 @@ async fn a_hook_that_is_called_for_a_silent_leader_sees_the_next() {
     assert_eq!((second.leader(), third.leader()), ("n2".to_owned(), "n2".to_owned()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_that_is_called_for_a_leaders_goodbye_sees_the_next() {
     let seen = Seen::default();
     let [first, _second, _third] = hooked(&seen).await;
@@ -293,7 +294,7 @@ async fn a_hook_that_is_called_for_a_leaders_goodbye_sees_the_next() {
     assert_eq!(*seen.lock().unwrap(), [("n1".to_owned(), "n2".to_owned())]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_has_left_leads_nobody_even_while_its_tables_are_read() {
     let (nodes, shared) = cluster(2).await;
     let ages = ages(&nodes).await;

@@ -5,6 +5,7 @@ use crate::common::{PATIENCE, cluster, equal, heal_all, start, until, whole};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo::{Declaration, Node, Table};
+use tombolo_world::{apply, simulated};
 
 async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
@@ -14,7 +15,7 @@ async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u
     tables
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     let (mut nodes, _) = cluster(2).await;
     let declaration =
@@ -39,7 +40,7 @@ async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     assert!(late.touch("gone", Duration::from_secs(9)).await.unwrap().receipt.is_none());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched() {
     let (nodes, _) = cluster(2).await;
     let codes = codes(&nodes, &Declaration::default()).await;
@@ -61,7 +62,7 @@ async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched()
     assert!(codes.iter().all(|table| table.remaining("b") > Some(Duration::from_secs(400))));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn large_tables_merge_and_all_their_dumps_are_equal() {
     let mut nodes = vec![start("n1", &[]).await, start("n2", &[]).await];
     let mut tables = Vec::new();
@@ -99,7 +100,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn objects_of_a_bag_are_there_once_and_deleted_one_by_one_or_together() {
     let (nodes, _) = cluster(2).await;
     let here = nodes[0].bag::<u32, u32>("bag").await.unwrap();

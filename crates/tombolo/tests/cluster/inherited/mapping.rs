@@ -4,6 +4,7 @@ use super::{later, split};
 use crate::common::{cluster, equal, heal_all, start, until, whole};
 use std::collections::BTreeMap;
 use tombolo::{Declaration, Kind, Node, Table};
+use tombolo_world::{apply, simulated};
 
 type Key = (Option<String>, Vec<u8>, bool);
 
@@ -64,17 +65,17 @@ async fn put_get_update_and_take(kind: Kind) {
     assert_eq!((all(&here), all(&there)), (model.clone(), model));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn each_call_tells_what_the_key_held_and_all_nodes_read_the_outcome() {
     put_get_update_and_take(Kind::Set).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_ordered_map_tells_the_same() {
     put_get_update_and_take(Kind::OrderedSet).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_whole_map_is_left_changed_or_emptied_by_one_function() {
     let (nodes, _) = cluster(2).await;
     let [here, there] = maps(&nodes, Kind::Set).await.try_into().ok().unwrap();
@@ -94,7 +95,7 @@ async fn a_whole_map_is_left_changed_or_emptied_by_one_function() {
     assert!(here.is_empty() && there.is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn functions_that_run_on_all_nodes_at_once_count_every_call() {
     let (nodes, _) = cluster(3).await;
     let maps = maps(&nodes, Kind::Set).await;
@@ -118,7 +119,7 @@ async fn functions_that_run_on_all_nodes_at_once_count_every_call() {
     assert_eq!(taken, [None, None, Some(90)]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart() {
     let first = start("n1", &[]).await;
     let made = maps(std::slice::from_ref(&first), Kind::Set).await.remove(0);
@@ -142,7 +143,7 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     assert!(all_maps.iter().all(|map| map.get(&key).unwrap() == Some(2)));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
     let (nodes, _) = cluster(3).await;
     let mut tables = Vec::new();

@@ -5,6 +5,7 @@ use crate::common::{builder, equal, heal_all, start, until, whole};
 use std::sync::{Arc, Mutex, OnceLock};
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Node, NodeBuilder, OwnerDown};
+use tombolo_world::{apply, simulated};
 
 /// Calls of a hook: the node that went down, and whether the record `stays` could still be read.
 type Seen = Arc<Mutex<Vec<(String, bool)>>>;
@@ -50,7 +51,7 @@ async fn four() -> (Vec<Node>, Vec<RawTable>, Vec<Seen>) {
     (nodes, tables, seen)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn every_survivor_hides_what_the_dead_node_wrote_and_calls_its_hook_once() {
     let (mut nodes, mut tables, seen) = four().await;
     for key in ["stays", "rewritten", "deleted", "rewritten by both"] {
@@ -122,7 +123,7 @@ fn cleaning(name: &str) -> NodeBuilder {
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_hook_that_deletes_what_the_dead_node_left_loses_nothing_it_writes_afterwards() {
     let n1 = cleaning("n1").start().await.unwrap();
     let n2 = cleaning("n2").join([n1.status().address]).start().await.unwrap();

@@ -6,6 +6,7 @@ use tombolo::conflict::{Resolution, Sibling};
 use tombolo::raw::RawTable;
 use tombolo::status::Verdict;
 use tombolo::{Ack, Declaration, Node};
+use tombolo_world::{apply, simulated};
 
 fn linked(node: &Node) -> Vec<String> {
     let mut names: Vec<String> =
@@ -14,7 +15,7 @@ fn linked(node: &Node) -> Vec<String> {
     names
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn two_pairs_are_joined_through_one_link() {
     let (nodes, tables) = cluster(4).await;
     for key in ["kept", "gone left", "gone right", "both"] {
@@ -121,7 +122,7 @@ async fn write_at_the_ends(all: &[Vec<RawTable>]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn conflicts_of_the_two_ends_of_a_line_are_settled_in_the_middle() {
     let (nodes, all) = line(3).await;
     let [newest, joined, open] = &all;
@@ -143,7 +144,7 @@ async fn conflicts_of_the_two_ends_of_a_line_are_settled_in_the_middle() {
     assert_read(open, "both", Some("decided"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_ends_of_a_longer_line_read_the_same() {
     let (nodes, all) = line(4).await;
     let [newest, joined, open] = &all;
@@ -159,7 +160,7 @@ async fn the_ends_of_a_longer_line_read_the_same() {
     assert!(open.iter().all(|table| table.undecided(9).is_empty()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     let (mut nodes, mut shared) = cluster(3).await;
     write(&shared[2], "of the old n3", "1").await;

@@ -4,6 +4,7 @@ use super::{assert_read, declare, declared, later, rejoin, split, text, write};
 use crate::common::{cluster, cut_apart, equal, until};
 use tombolo::Node;
 use tombolo::raw::RawTable;
+use tombolo_world::{apply, simulated};
 
 async fn both(nodes: &[Node]) -> [Vec<RawTable>; 2] {
     [
@@ -12,7 +13,7 @@ async fn both(nodes: &[Node]) -> [Vec<RawTable>; 2] {
     ]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_write_from_the_past_is_not_taken_in() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
@@ -58,7 +59,7 @@ async fn a_write_always_wins_over_a_value_that_its_writer_saw() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn islands_that_meet_in_any_order_have_the_latest_of_each_key() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;
@@ -89,7 +90,7 @@ async fn islands_that_meet_in_any_order_have_the_latest_of_each_key() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn an_isolated_node_catches_up_without_another_write() {
     let (nodes, _) = cluster(3).await;
     let all = both(&nodes).await;

@@ -4,6 +4,7 @@ use super::freezing::freezable;
 use crate::common::{PATIENCE, cluster, start, until, whole};
 use std::time::Duration;
 use tombolo::{Ack, Acked, Bag, Node, Table, WriteError};
+use tombolo_world::{apply, simulated};
 
 type Squares = Table<u32, u32>;
 
@@ -38,7 +39,7 @@ async fn request<T: Send + 'static>(
     request
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
     let (nodes, _) = cluster(3).await;
     let squares = squares(&nodes).await;
@@ -75,7 +76,7 @@ async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
     }
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn inserts_and_deletes_queued_during_a_pause_are_applied_in_order() {
     let (nodes, _) = cluster(2).await;
     let squares = squares(&nodes).await;
@@ -160,7 +161,7 @@ async fn a_ping_of_all_is_answered_alone_and_when_one_of_them_dies_meanwhile() {
     assert_eq!(kept.get(&1).unwrap(), Some(1));
 }
 
-#[tokio::test(flavor = "current_thread")]
+#[apply(simulated)]
 async fn a_paused_write_fails_when_the_node_stops_and_the_guard_may_outlive_the_node() {
     let (nodes, _) = cluster(2).await;
     let squares = squares(&nodes).await;

@@ -5,6 +5,7 @@ use super::{assert_read, declare, declared, everywhere, rejoin, remove, split, t
 use crate::common::{PATIENCE, cluster, equal, heal_all, start, tables, until, whole};
 use tombolo::raw::RawTable;
 use tombolo::{Ack, Declaration, Node};
+use tombolo_world::{apply, simulated};
 
 fn started(node: &Node, name: &str) -> std::time::SystemTime {
     let status = node.status();
@@ -41,7 +42,7 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
     assert_eq!(started(&nodes[0], "n2"), process, "it is still the same process");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_it() {
     let master = start("master", &[]).await;
     let table = master.raw_table_with("unique", Declaration::default()).await.unwrap();
@@ -83,7 +84,7 @@ async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn writes_of_a_dead_process_survive_on_the_nodes_that_received_them() {
     let (mut nodes, mut shared) = cluster(3).await;
     write(&shared[2], "k", "before").await;
@@ -107,7 +108,7 @@ async fn own_keys(tables: &[RawTable], names: &[&str], value: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn nodes_that_write_only_their_own_keys_never_conflict() {
     let (nodes, _) = cluster(3).await;
     let names = ["n1", "n2", "n3"];

@@ -4,8 +4,9 @@ use super::{assert_read, declare, declared, later, rejoin, split, write};
 use crate::common::{cluster, until};
 use tombolo::raw::RawTable;
 use tombolo::{Declaration, Kind};
+use tombolo_world::{apply, simulated};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn the_greater_field_stays_the_newer_of_equal_ones_and_one_without_it_loses() {
     let (nodes, _) = cluster(2).await;
     let cases = [
@@ -72,7 +73,7 @@ async fn all_hold(tables: &[RawTable], key: &[u8], expected: &[String]) {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alone() {
     let (nodes, _) = cluster(2).await;
     let policy = declared("last_version(/v,per=/id)");
@@ -125,7 +126,7 @@ async fn of_versions_of_an_object_the_greater_stays_and_the_others_are_left_alon
     assert_eq!(lost, [object("a", 0, ""), object("b", 1, ""), none, tie]);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn plain_bags_are_united_without_a_word_of_conflicts() {
     let (nodes, _) = cluster(3).await;
     let mut all = Vec::new();

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo::raw::RawTable;
 use tombolo::{Ack, AckTimeout, Acked, Node, Receipt, WriteError};
+use tombolo_world::{apply, simulated};
 
 type Waiter = JoinHandle<Result<Acked, AckTimeout>>;
 
@@ -91,7 +92,7 @@ async fn a_writer_stops_waiting_for_a_silent_peer_once_the_peer_counts_as_gone()
     assert_read(&tables, "k", Some("v"));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated)]
 async fn writes_go_through_while_a_peer_says_goodbye() {
     let (mut nodes, mut tables) = cluster(3).await;
     let writers = [0, 1].map(|node| {

@@ -1,0 +1,274 @@
+//! The node of `tombolo serve` with its servers, on the current platform.
+#![deny(clippy::disallowed_methods, clippy::disallowed_types)]
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Context;
+use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
+use tombolo::{Node, StartError, StopReason};
+use tombolo_platform::task::{self, TaskSet};
+use tombolo_server::resp::acl::AclFile;
+use tombolo_server::{http, resp};
+use tombolo_tls::Tls;
+use tracing::{info, warn};
+
+use super::limits::Connections;
+use super::listen::{self, Listeners};
+use super::{sentinel, systemd};
+use crate::check;
+use crate::config::Config;
+
+/// Time limit for an orderly shutdown. It includes the last snapshots, and is shorter than the 30
+/// seconds that supervisors usually wait before they kill a process.
+const LEAVE_WITHIN: Duration = Duration::from_secs(25);
+
+/// The share of its machine that a node gets.
+#[derive(Clone, Debug)]
+pub struct Grant {
+    /// Largest numbers of clients.
+    pub connections: Connections,
+    /// Bytes of memory that the system grants to the process.
+    pub memory: u64,
+    /// Bytes from which on writes that grow are refused.
+    pub max_memory: Option<u64>,
+    /// Name of the machine.
+    pub host_name: String,
+}
+
+/// Runs the node on the current runtime. It leaves its cluster when `signal` first returns, and
+/// stops at once at the second time.
+///
+/// # Errors
+///
+/// If the node cannot start, has to stop, or cannot write its last snapshot.
+pub async fn node<Signal: Future<Output = ()>>(
+    config: &Config,
+    grant: &Grant,
+    signal: impl Fn() -> Signal,
+) -> anyhow::Result<()> {
+    let mut started_after = UNIX_EPOCH;
+    loop {
+        let ended = serve(config, grant, &signal, started_after).await;
+        match ended.as_ref().err().and_then(|error| error.downcast_ref()) {
+            // An earlier process of this node had a clock that was ahead. Restart with a later
+            // start time.
+            Some(StopReason::Outranked { started }) => started_after = *started,
+            _ => return ended,
+        }
+    }
+}
+
+async fn serve<Signal: Future<Output = ()>>(
+    config: &Config,
+    grant: &Grant,
+    signal: &impl Fn() -> Signal,
+    started_after: SystemTime,
+) -> anyhow::Result<()> {
+    let listeners = listen::open(config)?;
+    check::doors(config).iter().for_each(|door| info!("{door}"));
+    check::weaknesses(config).iter().for_each(|weakness| warn!("{weakness}"));
+    let tls = match (&config.tls_cert, &config.tls_key) {
+        (Some(certificate), Some(key)) => Some(Tls::open(certificate, key)?),
+        _ => None,
+    };
+    let users = check::users(config)?;
+    users.iter().flat_map(AclFile::summary).for_each(|user| info!("{user}"));
+    let node = tokio::select! {
+        node = start(config, grant, started_after) => node?,
+        // The start waits for the addresses to join. A signal must be able to interrupt that.
+        () = signal() => return Ok(()),
+    };
+    node.admin().set_granted_memory(grant.memory);
+    info!(
+        "{} of cluster {} serves RESP on {}, HTTP on {}, other nodes on {}",
+        node.name(),
+        config.cluster_names[0],
+        listeners.resp.local_addr()?,
+        listeners.http.local_addr()?,
+        node.status().address,
+    );
+    let shutdown = CancellationToken::new();
+    let mut servers = spawn_servers(listeners, &node, config, (tls, users), grant, &shutdown)?;
+    systemd::report_start(node.clone());
+    let ended = tokio::select! {
+        () = signal() => Ok(()),
+        reason = node.stopped() => Err(anyhow::Error::new(reason).context("this node had to stop")),
+        Some(ended) = servers.join_next() => Err(failure(ended)),
+    };
+    // The servers stop first, so that the peers still receive the last writes.
+    let leave = async {
+        shutdown.cancel();
+        while servers.join_next().await.is_some() {}
+        node.leave().await;
+    };
+    tokio::select! {
+        left = tokio::time::timeout(LEAVE_WITHIN, leave) => match left {
+            Ok(()) => info!("{} left the cluster", node.name()),
+            // A hanging disk reports no error, and the last snapshot is missing all the same.
+            Err(_) if config.data_dir.is_some() => {
+                let late = "the stop took too long, and the last snapshot may be missing";
+                return ended.and(Err(anyhow::anyhow!(late)));
+            }
+            Err(_) => warn!("{} could not leave in order within the time limit", node.name()),
+        },
+        () = signal() => warn!("a second signal: {} stops at once", node.name()),
+    }
+    ended.and_then(|()| last_snapshot(&node))
+}
+
+/// Fails if the last snapshot could not be written: a supervisor then sees that the next start will
+/// lack the newest records, unless another node has them.
+fn last_snapshot(node: &Node) -> anyhow::Result<()> {
+    let snapshots = node.status().snapshots;
+    match snapshots.and_then(|snapshots| snapshots.error) {
+        Some(error) => Err(anyhow::anyhow!("the last snapshot could not be written: {error}")),
+        None => Ok(()),
+    }
+}
+
+async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> anyhow::Result<Node> {
+    let mut builder = Node::builder()
+        .cluster_name(&config.cluster_names[0])
+        .listen(config.listen)
+        .join(config.join.iter().cloned())
+        .ack(config.ack)
+        .ack_timeout(config.ack_timeout)
+        .max_drift(config.max_drift)
+        .forget_after(config.forget_after)
+        .ping_interval(config.ping_interval)
+        .silence_timeout(config.silence_timeout)
+        .suspicion_timeout(config.suspicion_timeout)
+        .ledger_bytes(config.ledger_bytes)
+        .started_after(started_after)
+        .begin_after(config.begin_after)
+        .on_current_runtime();
+    if let Some(nodes) = config.expect {
+        builder = builder.expect(nodes);
+    }
+    if config.begin {
+        builder = builder.begin();
+    }
+    if let Some(bytes) = grant.max_memory {
+        builder = builder.max_memory(bytes);
+    }
+    if let Some(rate) = config.sync_rate {
+        builder = builder.sync_rate(rate);
+    }
+    if let Some(dir) = &config.data_dir {
+        builder = builder.data_dir(dir).snapshot_every(config.snapshot_every);
+    }
+    if let Some(name) = config.name.clone().or_else(|| default_name(config, &grant.host_name)) {
+        builder = builder.name(&name);
+    }
+    if let Some(address) = &config.advertise {
+        builder = builder.advertise(address);
+    }
+    for name in &config.cluster_names[1..] {
+        builder = builder.accept_cluster_name(name);
+    }
+    if let Some((preferred, others)) = config.secrets.split_first() {
+        builder = others
+            .iter()
+            .fold(builder.secret(preferred), |builder, secret| builder.accept_secret(secret));
+    }
+    if let (Some(certificate), Some(key), Some(authority)) =
+        (&config.link_cert, &config.link_key, &config.link_ca)
+    {
+        builder = builder.certificate(certificate, key, authority);
+    }
+    if config.insecure {
+        builder = builder.insecure();
+    }
+    if config.plain_links {
+        builder = builder.plain_links();
+    }
+    if config.accept_no_secret {
+        // Accepting the empty secret admits nodes that have no secret.
+        builder = builder.accept_secret("");
+    }
+    for spec in &config.discovery {
+        builder = builder.discovery(tombolo::discovery::parse(spec).context("--discovery")?);
+    }
+    builder.start().await.map_err(|error| match error {
+        StartError::Listen { address, error } => listen::cannot_listen("listen", address, &error),
+        StartError::Stopped(reason) => anyhow::Error::new(reason).context("the node cannot start"),
+        other => anyhow::Error::new(other).context("the node cannot start"),
+    })
+}
+
+/// Starts the Redis server and the HTTP server.
+fn spawn_servers(
+    listeners: Listeners,
+    node: &Node,
+    config: &Config,
+    (tls, acl_file): (Option<Tls>, Option<AclFile>),
+    grant: &Grant,
+    shutdown: &CancellationToken,
+) -> anyhow::Result<TaskSet<anyhow::Result<()>>> {
+    let data = listeners.resp.local_addr()?;
+    let sentinel = listeners.sentinel.map(|listener| sentinel::port(listener, data, node, config));
+    if let Some(tls) = tls.clone() {
+        let shutdown = shutdown.clone();
+        task::spawn(async move { tls.follow(shutdown, || {}).await });
+    }
+    let resp = resp::Settings {
+        password: config.password.clone().map(Into::into),
+        acl_file,
+        open: config.insecure,
+        tls,
+        consistency: config.consistency,
+        maxmemory_policy: config.maxmemory_policy,
+        ack: config.ack,
+        ack_timeout: config.ack_timeout,
+        max_connections: grant.connections.redis,
+        idle_timeout: config.idle_timeout,
+        max_reply: config.max_reply,
+        ..resp::Settings::default()
+    };
+    let http = http::Settings {
+        access: http::Access {
+            password: resp.password.clone(),
+            acl_file: resp.acl_file.clone(),
+            open: resp.open,
+            hosts: names_of(node, &grant.host_name),
+            refusals: Arc::clone(&resp.refusals),
+        },
+        tls: resp.tls.clone(),
+        drills: config.drills,
+        max_connections: grant.connections.http,
+        activity: Arc::clone(&resp.activity),
+    };
+    let resp =
+        resp::run(listeners.resp, sentinel.transpose()?, node.clone(), resp, shutdown.clone());
+    let http = http::run(listeners.http, node.clone(), http, shutdown.clone());
+    let mut servers = TaskSet::default();
+    servers.spawn(async { resp.await.context("RESP ended") });
+    servers.spawn(async { http.await.context("HTTP ended") });
+    Ok(servers)
+}
+
+/// Explains the end of a server that ended by itself, which is always an error.
+fn failure(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Error {
+    match ended {
+        Ok(Err(error)) => error,
+        Ok(Ok(())) => anyhow::anyhow!("a server ended unexpectedly"),
+        Err(error) => anyhow::Error::new(error).context("a server panicked"),
+    }
+}
+
+/// Returns this machine's host names: the one that other nodes dial, and the system's.
+fn names_of(node: &Node, host_name: &str) -> Vec<String> {
+    let address = node.status().address;
+    let dialled = address.rsplit_once(':').map_or(&*address, |(host, _)| host);
+    vec![dialled.to_owned(), host_name.to_owned()]
+}
+
+/// Returns the host name with the cluster port, unless the system is yet to choose that port. The
+/// library reads the host name from `/proc/sys`, which a service may not see.
+fn default_name(config: &Config, host_name: &str) -> Option<String> {
+    let address = config.advertise.clone().unwrap_or_else(|| config.listen.to_string());
+    let (_, port) = address.rsplit_once(':')?;
+    (port != "0").then(|| format!("{host_name}-{port}"))
+}

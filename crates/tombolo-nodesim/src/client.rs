@@ -1,0 +1,272 @@
+//! A client of the Redis protocol and of HTTP. It checks that every request ends.
+
+use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
+use crate::story::{self, at, fail, mention, see};
+use crate::verdict::{Known, Promise, Sight};
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+use tombolo_cli::client::{Batch, Reply};
+use tombolo_platform::Platform;
+use tombolo_platform::net::Stream;
+use tombolo_world::disk::Health;
+use tombolo_world::now;
+use tombolo_world::process::Process;
+
+/// Time within which a node must answer: several times its `ack-timeout` of 5 s.
+pub const BOUND: Duration = Duration::from_secs(30);
+
+const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
+
+/// Beginnings of the errors that promise that nothing was done.
+const REFUSALS: [&str; 4] = ["TRYAGAIN", "LOADING", "OOM", "EXECABORT"];
+
+/// The end of a request that has no result.
+#[derive(Clone, Debug)]
+pub enum Miss {
+    /// Nothing was done, and nothing will be.
+    Refused(String),
+    /// The request was executed once, or will be, or never.
+    Uncertain(String),
+}
+
+impl Miss {
+    pub fn text(&self) -> &str {
+        let (Miss::Refused(text) | Miss::Uncertain(text)) = self;
+        text
+    }
+}
+
+pub type Outcome<T = Reply> = Result<T, Miss>;
+
+pub struct Client {
+    cluster: &'static Cluster,
+    pub node: &'static Node,
+    pub process: &'static Process,
+    /// `None` after an error.
+    stream: Option<Stream>,
+    input: Vec<u8>,
+    /// Time after which the client gives up, and closes the connection.
+    pub patience: Duration,
+}
+
+impl Client {
+    async fn open(cluster: &'static Cluster, node: &'static Node, port: u16) -> Outcome<Client> {
+        let connecting = timeout(CONNECTS_WITHIN, cluster.outside.connect(node.machine.port(port)));
+        let stream = connecting.await.ok().and_then(Result::ok);
+        let opened = stream.zip(node.machine.process());
+        let (stream, process) = opened.ok_or_else(|| Miss::Refused("no connection".to_owned()))?;
+        let stream = Some(stream);
+        Ok(Client { cluster, node, process, stream, input: Vec::new(), patience: BOUND })
+    }
+
+    pub async fn connect(cluster: &'static Cluster, node: &'static Node) -> Outcome<Client> {
+        Client::open(cluster, node, RESP).await
+    }
+
+    /// Opens another connection, to any member.
+    pub async fn to_any_node(&self) -> Outcome<Client> {
+        self.to(self.cluster.any_member()).await
+    }
+
+    /// Opens another connection.
+    pub async fn to(&self, node: &'static Node) -> Outcome<Client> {
+        Client::connect(self.cluster, node).await
+    }
+
+    pub async fn select(&mut self, database: impl std::fmt::Display) -> Outcome<()> {
+        self.ask(&format!("SELECT {database}")).await.map(drop)
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.stream.is_some()
+    }
+
+    /// Returns the process as the holder of what it has just shown.
+    pub fn holder(&self) -> Holder {
+        Holder { process: self.process, time: now() }
+    }
+
+    /// Waits for a message that is no reply, for `limit` at most.
+    pub async fn pushed(&mut self, limit: Duration) -> Outcome<Option<Reply>> {
+        let closed = || Miss::Uncertain("the connection is closed".to_owned());
+        let mut stream = self.stream.clone().ok_or_else(closed)?;
+        timeout(limit, self.read(&mut stream)).await.ok().transpose().map_err(|_| closed())
+    }
+
+    /// Sends one command, whose words are separated by spaces.
+    pub async fn ask(&mut self, line: &str) -> Outcome {
+        self.last_of(Batch::of(line.split(' '))).await
+    }
+
+    /// Sends commands that take effect by the last one, and returns its result.
+    pub async fn last_of(&mut self, batch: Batch) -> Outcome {
+        self.each_of(batch).await.pop().expect("a batch has a command")
+    }
+
+    /// Sends a pipeline, and returns the result of each command.
+    pub async fn each_of(&mut self, batch: Batch) -> Vec<Outcome> {
+        story::count_request();
+        let began = now();
+        let stretch = self.process.stretch();
+        let mut replies = Vec::new();
+        let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
+        let shown = || format!("{} to {} at {}", show(batch.bytes()), self.node.name(), at(began));
+        if ended.is_err() && self.patience >= BOUND {
+            self.note_silence(stretch, &shown()).await;
+        }
+        let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
+        outcomes.resize(batch.count(), Err(Miss::Uncertain("no reply".to_owned())));
+        mention(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
+        outcomes
+    }
+
+    /// Ends the run for a request without a reply, unless its process has not run all the time.
+    async fn note_silence(&self, stretch: Option<usize>, request: &str) {
+        if stretch.is_some() && stretch == self.process.stretch() {
+            let known = Box::pin(held_by_disk(self.cluster, self.node)).await;
+            fail(Promise::BoundedTime, known, format!("no reply to {request}"));
+        }
+    }
+
+    async fn exchange(&mut self, batch: &Batch, replies: &mut Vec<Reply>) -> io::Result<()> {
+        let mut stream = self.stream.take().ok_or(io::ErrorKind::NotConnected)?;
+        stream.write_all(batch.bytes()).await?;
+        while replies.len() < batch.count() {
+            replies.push(self.read(&mut stream).await?);
+        }
+        self.stream = Some(stream);
+        Ok(())
+    }
+
+    async fn read(&mut self, stream: &mut Stream) -> io::Result<Reply> {
+        loop {
+            let mut rest = &self.input[..];
+            match Reply::read(&mut rest) {
+                Ok(reply) => {
+                    self.input.drain(..self.input.len() - rest.len());
+                    return Ok(reply);
+                }
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    self.input.reserve(4096);
+                    if stream.read_buf(&mut self.input).await? == 0 {
+                        return Err(error);
+                    }
+                }
+                Err(error) => panic!("{} sends {error}", self.node.name()),
+            }
+        }
+    }
+}
+
+/// Text that is made only if it is shown.
+struct Lazy<F>(F);
+
+impl<F: Fn() -> String> std::fmt::Display for Lazy<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(&self.0())
+    }
+}
+
+/// Returns the words of commands.
+fn show(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
+    words.map(|word| format!("{word:.24}")).collect::<Vec<_>>().join(" ")
+}
+
+fn outcome(reply: Reply) -> Outcome {
+    let Some(error) = reply.error() else { return Ok(reply) };
+    // An error inside the reply to EXEC leaves the other commands executed.
+    let is_whole = matches!(reply, Reply::Error(_));
+    if is_whole && REFUSALS.iter().any(|refusal| error.starts_with(refusal)) {
+        see(if error.starts_with("OOM") { Sight::OutOfMemory } else { Sight::Refused });
+        return Err(Miss::Refused(error.to_owned()));
+    }
+    see(Sight::Uncertain);
+    Err(Miss::Uncertain(error.to_owned()))
+}
+
+/// Sends one command on a new connection.
+pub async fn ask(cluster: &'static Cluster, node: &'static Node, line: &str) -> Outcome {
+    Client::connect(cluster, node).await?.ask(line).await
+}
+
+/// Returns the address of the master that the Sentinel of a node names, if it names one.
+pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'static Node> {
+    let mut sentinel = Client::open(cluster, node, SENTINEL).await.ok()?;
+    sentinel.patience = CONNECTS_WITHIN;
+    let reply = sentinel.ask("SENTINEL GET-MASTER-ADDR-BY-NAME tombolo").await.ok()?;
+    let host = text(reply.elements().first()?);
+    cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
+}
+
+/// Returns the known failure, if a hanging disk that the requests of `node` need explains a wait.
+pub async fn held_by_disk(cluster: &'static Cluster, node: &'static Node) -> Option<Known> {
+    let members = cluster.members();
+    let hanging = members.iter().find(|it| it.machine.disk.health() == Health::Hanging)?;
+    let is_spare = cluster.faults.get() == 1 && members.len() >= 3 && hanging.name() != node.name();
+    if is_spare && let Ok(mut client) = Client::connect(cluster, node).await {
+        client.patience = CONNECTS_WITHIN;
+        let status = client.ask("TOMBOLO STATUS").await.ok()?;
+        let leader = text(field(field(&status, "strict"), "leader"));
+        return (leader == hanging.name()).then_some(Known::HangingDisk);
+    }
+    Some(Known::HangingDisk)
+}
+
+/// Sends a request of HTTP. Returns the body of the answer, if its status is 200.
+pub async fn http(
+    cluster: &'static Cluster,
+    node: &'static Node,
+    request: &str,
+    body: &[u8],
+) -> Outcome<Vec<u8>> {
+    let mut client = Client::open(cluster, node, HTTP).await?;
+    let mut stream = client.stream.take().expect("it is new");
+    let stretch = client.process.stretch();
+    let head = format!(
+        "{request} HTTP/1.0\r\nHost: {}\r\nContent-Type: application/octet-stream\r\n\
+         Content-Length: {}\r\n\r\n",
+        node.machine.ip,
+        body.len()
+    );
+    let mut answer = Vec::new();
+    let exchange = async {
+        stream.write_all(&[head.as_bytes(), body].concat()).await?;
+        stream.read_to_end(&mut answer).await
+    };
+    // A restore waits up to 30 s for the other nodes.
+    let ended = timeout(2 * BOUND, exchange).await;
+    if ended.is_err() {
+        client.note_silence(stretch, &format!("{request} to {}", node.name())).await;
+    }
+    let is_whole = matches!(ended, Ok(Ok(_)));
+    match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+        Some(end) if is_whole && &answer[9..12] == b"200" => Ok(answer.split_off(end + 4)),
+        _ => Err(Miss::Uncertain(String::from_utf8_lossy(&answer).into_owned())),
+    }
+}
+
+/// Returns the content of a string. Other replies have an empty one.
+pub fn text(reply: &Reply) -> &str {
+    match reply {
+        Reply::Simple(text) | Reply::Bulk(Some(text)) => text,
+        _ => "",
+    }
+}
+
+/// Returns an integer, or the number in a string.
+pub fn number(reply: &Reply) -> u64 {
+    match reply {
+        Reply::Integer(number) => *number as u64,
+        _ => text(reply).parse().unwrap_or_else(|_| panic!("{reply:?} is no number")),
+    }
+}
+
+/// Returns a field of a map.
+pub fn field<'r>(map: &'r Reply, name: &str) -> &'r Reply {
+    let found = map.elements().chunks(2).find(|pair| text(&pair[0]) == name);
+    found.map_or(&Reply::Bulk(None), |pair| &pair[1])
+}

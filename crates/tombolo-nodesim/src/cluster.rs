@@ -1,0 +1,249 @@
+//! The nodes of a run, as their operator knows them.
+
+use crate::plan::Plan;
+use crate::story::{at, tell};
+use crate::work::Database;
+use clap::Parser as _;
+use parking_lot::Mutex;
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tombolo_cli::args::{Cli, Command};
+use tombolo_cli::config::{Config, Sources};
+use tombolo_cli::serve::{self, Connections, Grant};
+use tombolo_world::chance;
+use tombolo_world::machine::Machine;
+use tombolo_world::now;
+use tombolo_world::process::Process;
+
+pub const RESP: u16 = 7379;
+pub const HTTP: u16 = 7380;
+pub const SENTINEL: u16 = 26379;
+const LINKS: u16 = 7381;
+
+pub const DATA_DIR: &str = "/data";
+
+/// Interval at which the supervisor starts the nodes that have ended.
+const RESTART: Duration = Duration::from_secs(1);
+
+pub struct Cluster {
+    pub plan: Plan,
+    /// The process of all clients.
+    pub outside: &'static Process,
+    /// Every node that there ever was.
+    nodes: RefCell<Vec<&'static Node>>,
+    pub databases: RefCell<Vec<&'static Database>>,
+    /// While the cluster is whole: the time from which on writers wait for all nodes, and the
+    /// ordered database as one Redis.
+    whole: Cell<Option<(Duration, &'static Database)>>,
+    /// Number of faults that last.
+    pub faults: Cell<usize>,
+    /// The largest jump of a clock so far.
+    pub jumped: Cell<Duration>,
+    /// The time until which the clients do not pause.
+    rush_ends: Cell<Duration>,
+    rush_begins: Notify,
+    /// Notified just before a fault ends.
+    pub mending: Notify,
+    /// True once the clients are to stop.
+    pub is_over: Cell<bool>,
+}
+
+pub struct Node {
+    pub machine: &'static Machine,
+    pub has_disk: bool,
+    /// False once the node was removed for good.
+    pub is_member: Cell<bool>,
+    /// Number of faults that keep the supervisor from starting the node.
+    pub held_down: Cell<usize>,
+    /// The time of the latest start.
+    pub started: Cell<Duration>,
+    /// The disk must have all that these processes had shown by then.
+    pub saved: &'static Mutex<Vec<Holder>>,
+}
+
+/// A process that has shown a write, and the time of that.
+#[derive(Clone, Copy)]
+pub struct Holder {
+    pub process: &'static Process,
+    pub time: Duration,
+}
+
+impl fmt::Display for Holder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.process.machine.name, at(self.time))
+    }
+}
+
+impl Node {
+    pub fn name(&self) -> &'static str {
+        &self.machine.name
+    }
+
+    /// Returns true if a process runs, and is not frozen.
+    pub fn runs(&self) -> bool {
+        self.machine.process().and_then(Process::stretch).is_some()
+    }
+}
+
+impl Cluster {
+    pub fn new(plan: Plan, outside: &'static Process) -> &'static Cluster {
+        Box::leak(Box::new(Cluster {
+            plan,
+            outside,
+            nodes: RefCell::default(),
+            databases: RefCell::default(),
+            whole: Cell::new(None),
+            faults: Cell::new(0),
+            jumped: Cell::default(),
+            rush_ends: Cell::default(),
+            rush_begins: Notify::new(),
+            mending: Notify::new(),
+            is_over: Cell::new(false),
+        }))
+    }
+
+    pub fn members(&self) -> Vec<&'static Node> {
+        self.nodes.borrow().iter().filter(|node| node.is_member.get()).copied().collect()
+    }
+
+    pub fn any_member(&self) -> &'static Node {
+        chance::pick(self.members()).expect("a cluster has a member")
+    }
+
+    /// Returns the time from which on writers wait for all nodes, if the cluster is whole.
+    pub fn whole_since(&self) -> Option<Duration> {
+        self.whole.get().map(|(since, _)| since)
+    }
+
+    /// Begins the promises of a whole cluster, unless they hold. See [`Cluster::whole_since`].
+    pub fn begin_whole(&self, since: Duration) {
+        if self.whole.get().is_none() {
+            tell("the cluster is whole");
+            let ordered = self.databases.borrow()[1].as_one_redis(since);
+            self.databases.borrow_mut().push(ordered);
+            self.whole.set(Some((since, ordered)));
+        }
+    }
+
+    /// Ends the promises of a whole cluster, before a fault or a change of the members.
+    pub fn end_whole(&self) {
+        self.whole.take().inspect(|(_, ordered)| ordered.has_ended.set(true));
+    }
+
+    /// Returns the databases whose promises hold.
+    pub fn live_databases(&self) -> Vec<&'static Database> {
+        self.databases.borrow().iter().filter(|it| !it.has_ended.get()).copied().collect()
+    }
+
+    /// Adds a machine, which the supervisor then starts.
+    pub async fn add(&self, has_disk: bool) -> &'static Node {
+        let number = self.nodes.borrow().len() as u8 + 1;
+        let node = Box::leak(Box::new(Node {
+            machine: Machine::add(number, self.plan.flush).await,
+            has_disk,
+            is_member: Cell::new(true),
+            held_down: Cell::new(0),
+            started: Cell::default(),
+            saved: Box::leak(Box::default()),
+        }));
+        self.nodes.borrow_mut().push(node);
+        node
+    }
+
+    /// Makes all clients busy for a while, so that the next fault meets requests on their way.
+    pub fn rush(&self, span: Duration) {
+        self.rush_ends.set(now() + span);
+        self.rush_begins.notify_waiters();
+    }
+
+    /// Lets a client pause, except in a rush.
+    pub async fn pause(&self, span: Duration) {
+        let span = if now() < self.rush_ends.get() { Duration::from_millis(1) } else { span };
+        let _ = timeout(span, self.rush_begins.notified()).await;
+    }
+
+    /// Returns true if a write must still be there: its holder runs, or has saved it on a member.
+    pub fn keeps(&self, Holder { process, time }: &Holder) -> bool {
+        let covers = |it: &Holder| std::ptr::eq(it.process, *process) && it.time >= *time;
+        !process.has_ended() || self.members().iter().any(|it| it.saved.lock().iter().any(covers))
+    }
+
+    /// Starts the nodes that do not run, as systemd would. Never returns.
+    pub async fn supervise(&'static self) {
+        loop {
+            sleep(RESTART).await;
+            self.members().into_iter().for_each(|node| self.start(node));
+        }
+    }
+
+    /// Starts a node, unless it runs or is held down.
+    pub fn start(&self, node: &'static Node) {
+        if node.machine.process().is_some() || node.held_down.get() > 0 {
+            return;
+        }
+        node.started.set(now());
+        let config = self.config(node);
+        let grant = Grant {
+            connections: Connections { redis: 1_000, http: 100 },
+            memory: 4 << 30,
+            max_memory: None,
+            host_name: node.name().to_owned(),
+        };
+        let saved = node.has_disk.then_some(node.saved);
+        node.machine.start(Box::new(move |process| {
+            Box::pin(async move {
+                let signal = || process.terminate.notified();
+                let all = Holder { process, time: Duration::MAX };
+                match serve::node(&config, &grant, signal).await {
+                    Ok(()) => saved.into_iter().for_each(|saved| saved.lock().push(all)),
+                    Err(error) => tracing::error!("ends with an error: {error:#}"),
+                }
+            })
+        }));
+    }
+
+    /// Returns the configuration that the docs tell an operator to give the node now.
+    fn config(&self, node: &Node) -> Config {
+        let members = self.members();
+        let [links, resp, http, sentinel] =
+            [LINKS, RESP, HTTP, SENTINEL].map(|port| node.machine.port(port));
+        let mut line = format!(
+            "tombolo serve --name {} --insecure --listen {links} --resp {resp} --http {http}",
+            node.name()
+        );
+        if members.len() > 1 {
+            let all: Vec<_> = members.iter().map(|it| it.machine.port(LINKS).to_string()).collect();
+            line += &format!(" --join {}", all.join(","));
+        }
+        if self.plan.has_sentinels {
+            line += &format!(" --sentinel {sentinel}");
+        }
+        if self.plan.expects {
+            line += &format!(" --expect {}", members.len());
+        }
+        if self.plan.has_secret {
+            line += " --secret 0f3a9c51d27e4b86a1c07d59e3f2b648";
+        }
+        if node.has_disk {
+            line +=
+                &format!(" --data-dir {DATA_DIR} --snapshot-every {:?}", self.plan.snapshot_every);
+        }
+        let Command::Serve(args) = Cli::parse_from(line.split(' ')).command else {
+            unreachable!("the line begins with serve");
+        };
+        let sources = Sources::collect(None, &args.settings, |_| None);
+        sources.and_then(|sources| Config::new(&sources)).expect("the flags are valid")
+    }
+}
+
+/// Tells what is done to some nodes.
+pub fn tell_of(nodes: &[&Node], what: &str) {
+    tell(format_args!("{}: {what}", names(nodes)));
+}
+
+pub fn names(nodes: &[&Node]) -> String {
+    nodes.iter().map(|node| node.name()).collect::<Vec<_>>().join(" ")
+}

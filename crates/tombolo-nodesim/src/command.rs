@@ -1,0 +1,238 @@
+//! The command line: plays many seeds on all cores, or one seed with all that happens in it.
+
+use crate::verdict::{Action, Failure, Known, Promise, Report, Sight};
+use crate::{director, story};
+use clap::Parser;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+use tracing_subscriber::filter::Targets;
+
+/// Number of seeds from which on every action and every rare event must have happened.
+const ENOUGH: u64 = 500;
+
+/// Number of seeds that may meet a known failure, beside a fifth of all.
+const MOST_KNOWN: u64 = 5;
+
+/// Number of seeds that are printed for each kind of failure.
+const SEEDS: usize = 5;
+
+/// Real time for which the simulated time may stand still.
+const STUCK: Duration = Duration::from_secs(60);
+
+/// Stack of the one thread, on which all nodes run.
+const STACK: usize = 64 << 20;
+
+/// Runs whole nodes under a seed.
+#[derive(Parser)]
+#[command(name = "cargo xtask simulate --nodes")]
+struct Arguments {
+    /// Number of seeds to play.
+    #[arg(long, default_value_t = 200)]
+    seeds: u64,
+    /// The first seed. Default: a random one.
+    #[arg(long)]
+    first: Option<u64>,
+    /// Distance between two seeds.
+    #[arg(long, default_value_t = 1)]
+    every: u64,
+    /// Number of seeds that are played at a time. Default: the number of processors.
+    #[arg(long)]
+    threads: Option<usize>,
+    /// Goes on after a failure.
+    #[arg(long, default_value = "no", value_parser = ["yes", "no"])]
+    keep_going: String,
+    /// Plays this seed alone, and prints its requests and the logs of its nodes.
+    #[arg(long)]
+    seed: Option<u64>,
+    /// The logs that `--seed` prints, such as `tombolo=debug,openraft=info`. `bytes=trace` shows
+    /// all that the nodes send and write.
+    #[arg(long, default_value = "tombolo=info")]
+    log: String,
+    /// Plays the seed in this process, whose last line is then the report.
+    #[arg(long, hide = true)]
+    play: Option<u64>,
+}
+
+pub fn run() -> ExitCode {
+    let arguments = Arguments::parse();
+    let log = match arguments.log.parse::<Targets>() {
+        Ok(log) => log,
+        Err(error) => {
+            eprintln!("--log: {error}");
+            return ExitCode::from(2);
+        }
+    };
+    let is_good = match (arguments.play, arguments.seed) {
+        (Some(seed), loud) => play(seed, loud.map(|_| log)),
+        (None, Some(seed)) => replay(seed, &arguments.log),
+        (None, None) => sweep(&arguments),
+    };
+    if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn play(seed: u64, log: Option<Targets>) -> ! {
+    // A new thread has drawn no keys for its hash maps yet.
+    let run = move || {
+        tombolo_world::chance::seed(seed);
+        // This seeds the hash maps, Tokio and the handshakes.
+        mad_turmoil::rand::set_rng(tombolo_world::chance::fork());
+        story::begin(log);
+        let _clocks = mad_turmoil::time::SimClocksGuard::init();
+        director::play()
+    };
+    thread::Builder::new().stack_size(STACK).spawn(run).expect("there is room for a thread");
+    loop {
+        let before = tombolo_world::now();
+        thread::sleep(STUCK);
+        if tombolo_world::now() == before {
+            story::fail(Promise::Ends, None, "a task spins, or waits for a lock for ever");
+        }
+    }
+}
+
+/// Plays a seed in a process of its own. With `log`, passes on what that prints.
+fn report_of(seed: u64, log: Option<&str>) -> Report {
+    let seed = seed.to_string();
+    let mut command = Command::new(std::env::current_exe().expect("the program has a path"));
+    command.args(["--play", &seed]).stdout(Stdio::piped());
+    command.args(log.into_iter().flat_map(|log| ["--seed", &seed, "--log", log]));
+    let mut child = command.spawn().expect("the program can be run");
+    let mut report = None;
+    for line in BufReader::new(child.stdout.take().expect("it is piped")).lines() {
+        let line = line.expect("the output is text");
+        match serde_json::from_str(&line) {
+            Ok(read) => report = Some(read),
+            Err(_) => println!("{line}"),
+        }
+    }
+    let status = child.wait().expect("the process was started");
+    report.unwrap_or_else(|| {
+        let text = format!("the process has ended with {status}");
+        let failure = Failure { promise: Promise::NoPanic, text, known: None, story: Vec::new() };
+        Report { failure: Some(failure), ..Report::default() }
+    })
+}
+
+fn replay(seed: u64, log: &str) -> bool {
+    let report = report_of(seed, Some(log));
+    println!("digest of all bytes: {:016x}", report.digest);
+    match &report.failure {
+        Some(failure) => show(seed, failure),
+        None => println!("0 violations"),
+    }
+    report.failure.is_none()
+}
+
+fn show(seed: u64, failure: &Failure) {
+    println!("\nthe story of seed {seed}:");
+    failure.story.iter().for_each(|line| println!("{line}"));
+    println!("VIOLATION of \"{}\": {}", failure.promise.text(), failure.text);
+    failure.known.inspect(|known| println!("this is the known failure {known:?}"));
+    println!("replay: cargo xtask simulate --nodes --seed {seed}");
+}
+
+/// The sums of many seeds.
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    sums: Report,
+    known: BTreeMap<Known, BTreeSet<u64>>,
+    failed: BTreeMap<u64, Failure>,
+}
+
+fn sweep(arguments: &Arguments) -> bool {
+    // Only new seeds find new faults. 48 bits are enough for runs that never overlap.
+    let first = arguments.first.unwrap_or_else(|| rand::random::<u64>() >> 16);
+    let Arguments { seeds, every, .. } = *arguments;
+    println!("playing --nodes --first {first} --seeds {seeds} --every {every}");
+    let threads = thread::available_parallelism().map_or(1, usize::from);
+    let next = AtomicU64::new(0);
+    let stops = AtomicBool::new(false);
+    let totals = Mutex::new(Totals::default());
+    let work = || {
+        while let index = next.fetch_add(1, Relaxed)
+            && index < seeds
+            && !stops.load(Relaxed)
+        {
+            let seed = first.wrapping_add(index.wrapping_mul(every));
+            let report = report_of(seed, None);
+            let mut totals = totals.lock();
+            totals.add(seed, report);
+            stops.store(!totals.failed.is_empty() && arguments.keep_going == "no", Relaxed);
+        }
+    };
+    thread::scope(|scope| {
+        (0..arguments.threads.unwrap_or(threads).max(1)).for_each(|_| _ = scope.spawn(work));
+    });
+    totals.into_inner().conclude()
+}
+
+impl Totals {
+    fn add(&mut self, seed: u64, report: Report) {
+        self.seeds += 1;
+        self.sums.seconds += report.seconds;
+        self.sums.requests += report.requests;
+        // The sum does not depend on the order in which the seeds end.
+        self.sums.digest = self.sums.digest.wrapping_add(report.digest);
+        report.actions.iter().for_each(|(it, n)| *self.sums.actions.entry(*it).or_default() += n);
+        report.sights.iter().for_each(|(it, n)| *self.sums.sights.entry(*it).or_default() += n);
+        let Some(failure) = report.failure else { return };
+        // A long run may be ended before its summary.
+        let promise = failure.promise.text();
+        match failure.known {
+            Some(known) => {
+                println!("seed {seed} meets {known:?}: {promise}: {:.200}", failure.text);
+                self.known.entry(known).or_default().insert(seed);
+            }
+            None => {
+                println!("seed {seed} fails: {promise}: {:.200}", failure.text);
+                self.failed.insert(seed, failure);
+            }
+        }
+    }
+
+    /// Prints the summary. Returns true if the run has passed.
+    fn conclude(self) -> bool {
+        let Report { seconds, requests, digest, actions, sights, .. } = &self.sums;
+        println!("{} seeds, {seconds} simulated seconds, {requests} requests", self.seeds);
+        println!("digest of all bytes: {digest:016x}");
+        let mut missing = counts("done", Action::ALL, actions);
+        missing.extend(counts("seen", Sight::ALL, sights));
+        for known in Known::ALL {
+            let Some(seeds) = self.known.get(known) else { continue };
+            let first: Vec<_> = seeds.iter().take(SEEDS).collect();
+            println!("known failure {known:?}: {} seeds, first {first:?}", seeds.len());
+        }
+        if let Some((seed, failure)) = self.failed.first_key_value() {
+            show(*seed, failure);
+            println!("{} violations", self.failed.len());
+            return false;
+        }
+        // A run proves nothing about an event that never happened.
+        if self.seeds >= ENOUGH && !missing.is_empty() {
+            println!("FAILED: this never happened: {}", missing.join(", "));
+            return false;
+        }
+        // A seed ends at a known failure. So a new fault that passes for one could end them all.
+        let known = self.known.values().map(BTreeSet::len).sum::<usize>() as u64;
+        if known > MOST_KNOWN + self.seeds / 5 {
+            println!("FAILED: {known} seeds meet known failures, and about a tenth is usual");
+            return false;
+        }
+        println!("0 violations");
+        true
+    }
+}
+
+/// Prints how often each event has happened. Returns those that never have.
+fn counts<T: Ord + Debug>(title: &str, all: &[T], counts: &BTreeMap<T, u64>) -> Vec<String> {
+    let each = all.iter().map(|it| format!("{it:?} {}", counts.get(it).unwrap_or(&0)));
+    println!("{title}: {}", each.collect::<Vec<_>>().join(", "));
+    all.iter().filter(|it| !counts.contains_key(it)).map(|it| format!("{it:?}")).collect()
+}

@@ -1,0 +1,294 @@
+//! The oracles that look at the whole cluster: liveness, the Sentinels, and convergence.
+
+use super::faults::Fault;
+use super::{Director, seconds};
+use crate::client::{self, Client, Miss, Outcome, field, number, text};
+use crate::cluster::{Cluster, Node, names};
+use crate::story::{fail, see, tell};
+use crate::verdict::{Known, Promise, Sight};
+use crate::work::Database;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tombolo_cli::client::Reply;
+use tombolo_world::disk::Health;
+use tombolo_world::{network, now};
+
+/// Time after the last fault within which the cluster must be whole. Replacing a voter takes 60 s.
+const WHOLE_WITHIN: Duration = Duration::from_secs(100);
+
+/// Time for which nothing changes before a cluster with faults is judged.
+const STILL: Duration = Duration::from_secs(25);
+
+/// Number of tasks that an idle node may have: for itself, and for each member.
+const TASKS: (usize, usize) = (60, 15);
+
+/// A promise that does not hold at the moment.
+struct Lack(Promise, Option<Known>, String);
+
+/// The tables of a node, each with its declaration and its fingerprint.
+pub type Listing = BTreeMap<String, (String, String)>;
+
+/// Returns Ok if a node takes a write to a database, or refuses it only for its size.
+pub async fn serves(cluster: &'static Cluster, node: &'static Node, database: &str) -> Outcome<()> {
+    let mut client = Client::connect(cluster, node).await?;
+    client.select(database).await?;
+    match client.ask("INCR probes").await {
+        Err(Miss::Refused(why)) if why.starts_with("OOM") => Ok(()),
+        outcome => outcome.map(drop),
+    }
+}
+
+pub async fn listing(cluster: &'static Cluster, node: &'static Node) -> Outcome<Listing> {
+    let tables = client::ask(cluster, node, "TOMBOLO TABLES").await?;
+    let entry = |table| {
+        let [name, declaration, fingerprint] =
+            ["name", "declaration", "fingerprint"].map(|it| text(field(table, it)).to_owned());
+        (name, (declaration, fingerprint))
+    };
+    Ok(tables.elements().iter().map(entry).collect())
+}
+
+/// Returns the voters that a node knows, each with true if it is up.
+async fn voters(cluster: &'static Cluster, node: &'static Node) -> Outcome<Vec<(String, bool)>> {
+    let status = client::ask(cluster, node, "TOMBOLO STATUS").await?;
+    let members = field(field(&status, "strict"), "members").elements().iter();
+    let is_set = |member: &Reply, name| number(field(member, name)) == 1;
+    let voters = members.filter(|member| is_set(member, "votes"));
+    Ok(voters.map(|it| (text(field(it, "name")).to_owned(), is_set(it, "up"))).collect())
+}
+
+fn unanswered(node: &Node) -> impl FnOnce(Miss) -> Lack {
+    move |miss| Lack(Promise::Serves, None, format!("{} answers {:?}", node.name(), miss.text()))
+}
+
+impl Director {
+    /// Waits until every node serves every database, the voters are complete, and all Sentinels
+    /// name a master. No fault may last.
+    pub(super) async fn wait_until_whole(&mut self) {
+        self.wait_for(async |director| {
+            director.forget_the_gone().await;
+            director.check_whole().await
+        })
+        .await;
+        self.was_whole = now();
+        self.has_dared = false;
+        self.tables.note_whole();
+        let doubt = self.breaks.checked_sub(2).map_or(0, |more| 60.min(2 << more.min(5)));
+        self.cluster.begin_whole(now() + seconds(doubt));
+    }
+
+    async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Lack>) {
+        let deadline = now() + WHOLE_WITHIN;
+        while let Err(Lack(promise, known, text)) = check(self).await {
+            if now() > deadline {
+                let text = format!("{} s after the last fault, {text}", WHOLE_WITHIN.as_secs());
+                fail(promise, known.or(self.cause_of(promise, &text).await), text);
+            }
+            sleep(seconds(1)).await;
+        }
+    }
+
+    async fn check_whole(&mut self) -> Result<(), Lack> {
+        let members = self.cluster.members();
+        for database in self.cluster.live_databases() {
+            for node in &members {
+                let served = serves(self.cluster, node, &database.selector).await;
+                served.map_err(unanswered(node)).map_err(|lack| lack.of(database))?;
+            }
+        }
+        let due = members.iter().filter(|node| node.has_disk).count().min(5);
+        let is_alone = members.len() == 1;
+        for node in members {
+            let voters = voters(self.cluster, node).await.map_err(unanswered(node))?;
+            if voters.len() != due || voters.iter().any(|(_, is_up)| !is_up) {
+                let text = format!("{} has the voters {voters:?}, and {due} are due", node.name());
+                return Err(Lack(Promise::Voters, None, text));
+            }
+            self.voters = voters.into_iter().map(|(name, _)| name).collect();
+            let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await;
+            let summary = text(field(&status.map_err(unanswered(node))?, "summary")).to_owned();
+            let is_whole = summary.starts_with(if is_alone { "alone" } else { "whole" });
+            if !is_whole
+                || self.cluster.plan.has_sentinels
+                    && client::master(self.cluster, node).await.is_none()
+            {
+                let promise = if is_whole { Promise::Sentinel } else { Promise::Convergence };
+                let text = format!("{} is not whole, or names no master: {summary}", node.name());
+                return Err(Lack(promise, None, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the faults last, and then checks the service that is left.
+    pub(super) async fn hold_still(&mut self) {
+        let cluster = self.cluster;
+        tell(format_args!("nothing changes for {} s", STILL.as_secs()));
+        sleep(STILL).await;
+        let running: Vec<_> = cluster.members().into_iter().filter(|node| node.runs()).collect();
+        let probe = |node| async move {
+            let first = client::master(cluster, node).await;
+            let served = match serves(cluster, node, "1").await {
+                Ok(()) => Ok(()),
+                Err(_) => serves(cluster, node, "1").await,
+            };
+            let second = client::master(cluster, node).await;
+            let master = first.filter(|it| Some(it.name()) == second.map(Node::name));
+            (node, served, master)
+        };
+        let mut probed = Vec::new();
+        for task in running.iter().map(|node| spawn_local(probe(node))).collect::<Vec<_>>() {
+            probed.push(task.await.expect("a panic ends the run"));
+        }
+        for (node, _, master) in &probed {
+            self.check_still_node(node, *master).await;
+            self.check_side(node).await;
+        }
+        let Some((serving, ..)) = probed.iter().find(|(_, served, _)| served.is_ok()) else {
+            if let Some(majority) = self.healthy_majority().await {
+                let answers = probed.iter().map(|(node, served, _)| (node.name(), served));
+                let answers: Vec<_> = answers.collect();
+                let text = format!("{} are healthy and linked: {answers:?}", names(&majority));
+                let hanging = client::held_by_disk(cluster, majority[0]).await;
+                let known = hanging.or(self.cause_of(Promise::Serves, &text).await);
+                fail(Promise::Serves, known, text);
+            }
+            return;
+        };
+        see(Sight::ProbedMajority);
+        for (sentinel, _, master) in &probed {
+            let is_master = |node: &Node| Some(node.name()) == master.map(Node::name);
+            if let Some((master, Err(miss), _)) = probed.iter().find(|(node, ..)| is_master(node)) {
+                let known = self.cause_at_master(sentinel, master, miss.text()).await;
+                let [sentinel, master, serving] = [sentinel, master, serving].map(|it| it.name());
+                let answer = miss.text();
+                let text = format!("{sentinel} names {master}: {answer:?}. But {serving} serves");
+                fail(Promise::Sentinel, known, text);
+            }
+        }
+    }
+
+    /// Checks that a node serves the ordered database, whichever nodes it reaches.
+    async fn check_side(&self, node: &'static Node) {
+        // Over a slow link, a request may take longer than its timeout.
+        if self.faults.iter().any(|fault| matches!(fault, Fault::Slow(..)) || fault.harms(node)) {
+            return;
+        }
+        // A node that has started since may still wait for others (`docs/starting.md`).
+        let is_new = node.started.get() > self.was_whole;
+        let is_starting =
+            |text: &str| is_new && (text.starts_with("LOADING") || text.contains("has started"));
+        if serves(self.cluster, node, "2").await.is_err()
+            && let Err(miss) = serves(self.cluster, node, "2").await
+            && !is_starting(miss.text())
+        {
+            fail(Promise::SidesServe, None, format!("{} answers {:?}", node.name(), miss.text()));
+        }
+    }
+
+    /// Checks what a node says after its faults have lasted.
+    async fn check_still_node(&self, node: &'static Node, master: Option<&Node>) {
+        let members = self.cluster.members();
+        let is_near = |it: &&&Node| network::between(node.machine.ip, it.machine.ip).is_none();
+        let near = members.iter().filter(is_near).count();
+        let Ok(status) = client::ask(self.cluster, node, "TOMBOLO STATUS").await else { return };
+        // A node may have started alone, and one that has left is no member.
+        let is_counted = |member: &&Reply| text(field(member, "state")) != "left";
+        let counted = field(&status, "members").elements().iter().filter(is_counted).count();
+        if let Some(master) = master.filter(|_| 2 * near < counted.min(members.len())) {
+            let text = format!("{} has no majority, and names {}", node.name(), master.name());
+            fail(Promise::Sentinel, None, text);
+        }
+        if let Some(master) = master.filter(|it| !it.runs()) {
+            let text = format!("{} names {}, which does not run", node.name(), master.name());
+            fail(Promise::Sentinel, None, text);
+        }
+        let is_full = node.machine.disk.health() == Health::Full;
+        if is_full
+            && serves(self.cluster, node, "1").await.is_ok()
+            && let Ok(later) = client::ask(self.cluster, node, "TOMBOLO STATUS").await
+            && field(field(&later, "strict"), "alarms").elements().is_empty()
+        {
+            fail(Promise::Alarm, None, format!("{} has a full disk, and no alarm", node.name()));
+        }
+    }
+
+    /// Returns a majority of the voters that have no fault and reach each other, if there is one.
+    async fn healthy_majority(&self) -> Option<Vec<&'static Node>> {
+        let mut healthy: Vec<&'static Node> = Vec::new();
+        for node in self.cluster.members() {
+            let is_linked =
+                |other: &&Node| network::between(node.machine.ip, other.machine.ip).is_none();
+            if !self.faults.iter().any(|fault| fault.harms(node))
+                && self.voters.iter().any(|voter| voter == node.name())
+                && healthy.iter().all(is_linked)
+            {
+                // The voters may have changed since, for example after a clean stop.
+                let known = voters(self.cluster, node).await.ok()?;
+                known.iter().map(|(name, _)| name).eq(&self.voters).then_some(())?;
+                healthy.push(node);
+            }
+        }
+        (2 * healthy.len() > self.voters.len()).then_some(healthy)
+    }
+
+    /// Checks the cluster after the faults and the clients have ended.
+    pub(super) async fn judge_end(&mut self) {
+        self.wait_for(async |director| director.check_convergence().await).await;
+        self.check_tables().await;
+        self.wait_for(async |director| director.check_content().await).await;
+        self.wait_for(async |director| director.check_rest()).await;
+    }
+
+    async fn check_convergence(&self) -> Result<(), Lack> {
+        let members = self.cluster.members();
+        let first = listing(self.cluster, members[0]).await.map_err(unanswered(members[0]))?;
+        for node in &members[1..] {
+            let own = listing(self.cluster, node).await.map_err(unanswered(node))?;
+            let mut tables = first.keys().chain(own.keys());
+            if let Some(name) = tables.find(|name| first.get(*name) != own.get(*name)) {
+                let [one, other] = [members[0].name(), node.name()];
+                let [its, theirs] = [first.get(name), own.get(name)];
+                let text = format!("{name} is {its:?} on {one}, and {theirs:?} on {other}");
+                return Err(Lack(Promise::Convergence, self.tables.suspect(name), text));
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_content(&self) -> Result<(), Lack> {
+        let node = self.cluster.any_member();
+        self.check_merging_tables(node).await.map_err(unanswered(node))?;
+        for database in self.cluster.live_databases() {
+            for node in self.cluster.members() {
+                let check = async {
+                    let mut client = Client::connect(self.cluster, node).await?;
+                    client.select(&database.selector).await?;
+                    database.check_end(self.cluster, &mut client).await
+                };
+                check.await.map_err(unanswered(node)).map_err(|lack| lack.of(database))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_rest(&self) -> Result<(), Lack> {
+        let members = self.cluster.members();
+        for process in members.iter().filter_map(|node| node.machine.process()) {
+            if process.tasks() > TASKS.0 + TASKS.1 * members.len() {
+                let text = format!("{} has {} tasks", process.machine.name, process.tasks());
+                return Err(Lack(Promise::Rest, None, text));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Lack {
+    fn of(self, database: &Database) -> Lack {
+        let text = format!("in database {} ({}) {}", database.selector, database.name, self.2);
+        Lack(self.0, database.suspect.get(), text)
+    }
+}

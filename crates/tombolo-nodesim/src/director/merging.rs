@@ -1,0 +1,89 @@
+//! The life of tables that merge. Each step is taken at any time and on any node, and must stay as
+//! long as a write would.
+
+use super::Director;
+use super::health::listing;
+use crate::client::{Client, Outcome, number};
+use crate::cluster::{Holder, Node, tell_of};
+use crate::story::fail;
+use crate::verdict::Promise;
+use tombolo_world::chance::{self, one_of, percent};
+
+/// The limit that an alteration sets, in bytes.
+const LIMIT: &str = "1234567891";
+
+/// A table whose last step was acknowledged.
+pub struct Merging {
+    name: String,
+    step: Step,
+    by: Holder,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Step {
+    /// Creates the table, with one key.
+    Create,
+    Alter,
+    Drop,
+    /// Drops the table, and creates an empty one of the same name.
+    Replace,
+}
+
+impl Director {
+    pub(super) async fn change_merging_table(&mut self) -> bool {
+        let running = self.cluster.members().into_iter().filter(|node| node.runs());
+        let Some(node) = chance::pick(running) else { return false };
+        let goes_on = |it: &mut Merging| matches!(it.step, Step::Create | Step::Alter);
+        let (name, step) = match self.merging.pop_if(|it| goes_on(it) && percent(80)) {
+            Some(table) => (table.name, one_of([Step::Alter, Step::Drop, Step::Replace])),
+            None => (format!("shop{}", chance::any() >> 32), Step::Create),
+        };
+        let taken = self.take_step(node, &name, step).await;
+        let answer = taken.as_ref().map_or_else(|miss| miss.text(), |_| "OK");
+        tell_of(&[node], &format!("{step:?} {name}: {answer:.100}"));
+        taken.map(|by| self.merging.push(Merging { name, step, by })).is_ok()
+    }
+
+    async fn take_step(&self, node: &'static Node, name: &str, step: Step) -> Outcome<Holder> {
+        let level = one_of(["ordered", "eventual"]);
+        let create = format!("TOMBOLO CREATE {name} CONSISTENCY {level}");
+        let drop = format!("TOMBOLO DROP {name}");
+        let commands = match step {
+            Step::Create => vec![create, format!("SELECT {name}"), "SET key 1".to_owned()],
+            Step::Alter => vec![format!("TOMBOLO ALTER {name} MAX_MEMORY {LIMIT}")],
+            Step::Drop => vec![drop],
+            Step::Replace => vec![drop, create],
+        };
+        let mut client = Client::connect(self.cluster, node).await?;
+        for command in commands {
+            client.ask(&command).await?;
+        }
+        Ok(client.holder())
+    }
+
+    /// Checks the tables of a cluster that has converged.
+    pub(super) async fn check_merging_tables(&self, node: &'static Node) -> Outcome<()> {
+        let tables = listing(self.cluster, node).await?;
+        let mut client = Client::connect(self.cluster, node).await?;
+        let kept = self.merging.iter().filter(|table| self.cluster.keeps(&table.by));
+        for Merging { name, step, by } in kept {
+            let declaration = tables.get(name).map(|(declaration, _)| declaration);
+            let mut keys = None;
+            if declaration.is_some() {
+                client.select(name).await?;
+                keys = Some(number(&client.ask("DBSIZE").await?));
+            }
+            let holds = match step {
+                Step::Create => keys == Some(1),
+                Step::Alter => declaration.is_some_and(|it| it.contains(LIMIT)),
+                Step::Drop => keys.is_none(),
+                Step::Replace => keys == Some(0),
+            };
+            if !holds {
+                let found = format!("{name} is {declaration:?}, with {keys:?} keys");
+                fail(Promise::TablesStay, None, format!("after {step:?} on {by}, {found}"));
+            }
+        }
+        Ok(())
+    }
+}

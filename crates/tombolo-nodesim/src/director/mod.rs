@@ -1,0 +1,169 @@
+//! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
+
+mod faults;
+mod health;
+mod known;
+mod lifecycle;
+mod merging;
+mod tables;
+
+use crate::cluster::{Cluster, Holder, Node};
+use crate::plan::Plan;
+use crate::story::{self, tell};
+use crate::verdict::Action;
+use crate::work;
+use faults::Fault;
+use std::time::Duration;
+use tables::Tables;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of, percent};
+use tombolo_world::now;
+use tombolo_world::process::Process;
+
+/// Number of faults that may last at the same time.
+const AT_ONCE: usize = 3;
+
+/// Breaks the cluster as life does, and administers it as the docs say.
+struct Director {
+    cluster: &'static Cluster,
+    /// The faults that last.
+    faults: Vec<Fault>,
+    /// The voters, as of the last time that the cluster was whole.
+    voters: Vec<String>,
+    /// The nodes that are gone for good, and not forgotten yet.
+    gone: Vec<&'static Node>,
+    /// True from a step after which the voters may be lost, until the cluster is whole.
+    has_dared: bool,
+    /// The most times that a link may have broken. From two on, writers do not wait for the peer
+    /// for a while, although the cluster is whole (`docs/failure-detection.md`).
+    breaks: u32,
+    /// The time by which the nodes have linked again after the faults that have ended.
+    linked_by: Duration,
+    /// The last time at which the cluster was found whole.
+    was_whole: Duration,
+    tables: Tables,
+    merging: Vec<merging::Merging>,
+}
+
+/// Plays the seed of this process, and ends it.
+pub fn play() -> ! {
+    let plan = Plan::draw();
+    tell(format_args!("{plan:?}"));
+    tombolo_world::run(plan.tick, plan.delay, |outside| Box::pin(direct(plan, outside)));
+    story::end()
+}
+
+async fn direct(plan: Plan, outside: &'static Process) {
+    let cluster = Cluster::new(plan, outside);
+    for number in 0..cluster.plan.nodes {
+        cluster.add(number < cluster.plan.disks).await;
+    }
+    spawn_local(cluster.supervise());
+    let mut director = Director {
+        cluster,
+        faults: Vec::new(),
+        voters: Vec::new(),
+        gone: Vec::new(),
+        has_dared: false,
+        breaks: 0,
+        linked_by: Duration::ZERO,
+        was_whole: Duration::ZERO,
+        tables: Tables::default(),
+        merging: Vec::new(),
+    };
+    director.create_databases().await;
+    director.wait_until_whole().await;
+    let mut clients: Vec<_> =
+        (0..cluster.plan.clients).map(|_| spawn_local(work::client(cluster))).collect();
+    clients.extend(cluster.plan.has_ballast.then(|| spawn_local(work::ballast(cluster))));
+    clients.push(spawn_local(work::listening::subscribers(cluster)));
+    clients.push(spawn_local(work::listening::caches(cluster)));
+    for node in cluster.members() {
+        spawn_local(work::late_reader(cluster, node));
+    }
+    if cluster.plan.prefers_merging {
+        sleep(seconds(1)).await;
+        director.rest().await;
+    }
+    let ends = now() + cluster.plan.lasts;
+    while now() < ends {
+        sleep(chance::millis(0..one_of([50, 1_000, 3_000, 8_000]))).await;
+        director.step().await;
+    }
+    director.mend_all().await;
+    sleep(seconds(2)).await;
+    cluster.is_over.set(true);
+    for client in clients {
+        client.await.expect("a panic ends the run");
+    }
+    director.judge_end().await;
+}
+
+impl Director {
+    async fn step(&mut self) {
+        let lasting = self.faults.len();
+        if percent(40) {
+            self.repeat_refused_create().await;
+        }
+        if lasting == 0 && self.cluster.plan.prefers_merging && percent(25) {
+            return self.rest().await;
+        }
+        if lasting > 0 && percent(8) {
+            return self.hold_still().await;
+        }
+        if lasting >= AT_ONCE || lasting > 0 && percent(45) {
+            let fault = self.faults.remove(chance::within(0..lasting as u64) as usize);
+            return self.mend(fault).await;
+        }
+        let action = *chance::pick(&self.cluster.plan.actions).expect("a plan has actions");
+        let is_done = match action {
+            Action::Failovers => self.fail_over().await,
+            Action::LoseDisk => self.lose_disk().await,
+            Action::FlipBit => self.flip_bit().await,
+            Action::AddNode => self.add_node().await,
+            Action::RemoveNode => self.remove_node().await,
+            Action::ReplaceMachines => self.replace_machines().await,
+            Action::ChangeTables => self.change_tables().await,
+            Action::ChangeMergingTable => self.change_merging_table().await,
+            Action::Restore => self.restore().await,
+            fault => self.inject(fault).await,
+        };
+        if is_done {
+            story::count_action(action);
+        }
+    }
+
+    /// Leaves a whole cluster alone: until all nodes have written their snapshots, if that is soon.
+    async fn rest(&mut self) {
+        self.wait_until_whole().await;
+        let time = now();
+        self.cluster.rush(200 * self.cluster.plan.tick);
+        let saved_within = self.cluster.plan.snapshot_every + seconds(5);
+        if saved_within > seconds(15) {
+            return sleep(seconds(3)).await;
+        }
+        sleep(saved_within).await;
+        for node in self.cluster.members().into_iter().filter(|node| node.has_disk) {
+            node.saved
+                .lock()
+                .extend(node.machine.process().map(|process| Holder { process, time }));
+        }
+    }
+
+    /// Ends all faults, and waits until the cluster is whole.
+    async fn mend_all(&mut self) {
+        self.mend_each().await;
+        self.wait_until_whole().await;
+    }
+
+    async fn mend_each(&mut self) {
+        while let Some(fault) = self.faults.pop() {
+            self.mend(fault).await;
+        }
+    }
+}
+
+fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}

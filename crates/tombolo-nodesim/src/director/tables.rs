@@ -1,0 +1,398 @@
+//! Tables that are created, altered, dropped and restored, at any time and on any node.
+
+use super::health::listing;
+use super::{Director, seconds};
+use crate::client::{self, Client, Outcome, text};
+use crate::cluster::{Node, tell_of};
+use crate::story::{fail, see};
+use crate::verdict::{Action, Known, Promise, Sight};
+use crate::work::Database;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of, percent};
+use tombolo_world::now;
+
+/// The databases of every run.
+const FIRST: [(u8, &str, &str); 3] =
+    [(1, "locks", "strict"), (2, "carts", "ordered"), (3, "cache", "eventual")];
+
+/// The number of the table that is restored, and of the first that a change creates.
+const RESTORED: u8 = 4;
+const CHANGED: u8 = 5;
+const DATABASES: u8 = 16;
+
+/// Time after a change within which a crash counts as its cause.
+const JUST_BEFORE: Duration = Duration::from_secs(3);
+
+/// The operator's knowledge of the tables that change.
+#[derive(Default)]
+pub struct Tables {
+    by_name: BTreeMap<String, Table>,
+    /// The names of the tables that may change, oldest first.
+    names: Vec<String>,
+    /// Number of database numbers that are used up.
+    numbers: u8,
+    /// The latest create of a strict table that was refused or not answered: its node and name.
+    refused: Option<(&'static Node, String)>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The number that a strict table of this name gets, unless clients select it by its name.
+    number: Option<u8>,
+    /// The strict table of this name, from an acknowledged create until a drop is sent.
+    strict: Option<&'static Database>,
+    due: Due,
+    /// The time of the last create of a strict table, and of the change that is due.
+    created: Duration,
+    changed: Duration,
+    /// The levels of the creates that may have made a table.
+    levels: BTreeSet<&'static str>,
+    was_created_apart: bool,
+    /// The limits that were set, each with the time until which a node may not have heard of it.
+    /// Those that the latest alteration must have known are left out.
+    limits: Vec<(u64, Duration)>,
+    /// True if the create of a strict table of this name has got `-TRYAGAIN`.
+    was_refused: bool,
+    /// True if a drop of the name said OK while nodes were apart.
+    was_dropped_in_fault: bool,
+    suspect: Option<Known>,
+}
+
+/// The state that acknowledged changes of a strict table have promised.
+#[derive(Default, PartialEq, Debug)]
+enum Due {
+    #[default]
+    Unknown,
+    Gone,
+    Limit(u64),
+}
+
+impl Tables {
+    /// Picks a table, mostly the newest.
+    fn some_name(&mut self) -> String {
+        let known = if percent(70) { self.names.last() } else { chance::pick(&self.names) };
+        if let Some(name) = known.filter(|_| percent(60)) {
+            return name.clone();
+        }
+        self.new_name()
+    }
+
+    /// Adds a table. It may get a number, and the usual name of that.
+    fn new_name(&mut self) -> String {
+        let number = Some(CHANGED + self.numbers).filter(|it| *it < DATABASES && percent(50));
+        self.numbers += u8::from(number.is_some());
+        let name = match number.filter(|_| percent(30)) {
+            Some(number) => format!("db{number}"),
+            None => format!("jobs{}", self.by_name.len()),
+        };
+        self.names.push(name.clone());
+        self.by_name.insert(name.clone(), Table { number, ..Table::default() });
+        name
+    }
+
+    pub fn suspect(&self, name: &str) -> Option<Known> {
+        self.by_name.get(name)?.suspect
+    }
+
+    /// Returns the names under which both levels were asked for, one while nodes were apart.
+    pub fn contested(&self) -> impl Iterator<Item = &String> {
+        let is_contested = |it: &Table| it.levels.len() > 1 && it.was_created_apart;
+        self.by_name.iter().filter(move |(_, it)| is_contested(it)).map(|(name, _)| name)
+    }
+
+    pub fn has_refused_create(&self) -> bool {
+        self.by_name.values().any(|table| table.was_refused)
+    }
+
+    /// Notes that a fault has ended, so that the drops beyond it may arrive.
+    pub fn note_mend(&mut self) {
+        for table in self.by_name.values_mut().filter(|it| it.was_dropped_in_fault) {
+            // A table that was created behind such a drop outlasts the drop of the majority.
+            let outlasts =
+                table.was_created_apart && table.suspect != Some(Known::ChangeLostInCrash);
+            if outlasts || table.strict.is_some() {
+                table.suspect(Known::DropByMinority);
+            }
+        }
+    }
+
+    /// Notes that the cluster is whole, so that no change is on its way.
+    pub fn note_whole(&mut self) {
+        for table in self.by_name.values_mut() {
+            table.was_dropped_in_fault = false;
+            table.limits.iter_mut().for_each(|(_, heard)| *heard = now().min(*heard));
+        }
+    }
+
+    /// Notes that processes have ended without a clean stop.
+    pub fn note_crash(&mut self) {
+        for table in self.by_name.values_mut().filter(|it| now() < it.changed + JUST_BEFORE) {
+            table.suspect = Some(Known::ChangeLostInCrash);
+            // The table of a drop that is undone takes the place of a new one.
+            if table.created > table.changed {
+                table.suspect(Known::ChangeLostInCrash);
+            }
+        }
+    }
+}
+
+impl Table {
+    fn suspect(&mut self, known: Known) {
+        self.suspect = Some(known);
+        self.strict.inspect(|database| database.suspect.set(Some(known)));
+    }
+}
+
+impl Director {
+    pub(super) async fn create_databases(&mut self) {
+        for (number, name, level) in FIRST {
+            let is_altered = level == "ordered" && percent(30);
+            let first = if is_altered { "eventual" } else { level };
+            let create = format!("TOMBOLO CREATE {name} CONSISTENCY {first} INDEX {number}");
+            let alter = is_altered.then(|| format!("TOMBOLO ALTER {name} CONSISTENCY {level}"));
+            let node = self.cluster.any_member();
+            for command in [create].into_iter().chain(alter) {
+                while let Err(miss) = client::ask(self.cluster, node, &command).await {
+                    if now() > seconds(60) {
+                        fail(Promise::Serves, None, format!("{command}: {}", miss.text()));
+                    }
+                    sleep(Duration::from_millis(300)).await;
+                }
+            }
+            let database = Database::new(Some(number), name, level == "strict");
+            self.cluster.databases.borrow_mut().push(database);
+        }
+    }
+
+    /// Sends a few commands about one table, each to any node.
+    pub(super) async fn change_tables(&mut self) -> bool {
+        if self.cluster.plan.is_daring && self.faults.is_empty() && percent(30) {
+            return self.create_on_both_sides().await;
+        }
+        let name = &self.tables.some_name();
+        let crashes = [Action::KillAll, Action::PowerCutAll].into_iter();
+        let crash = chance::pick(crashes.filter(|it| self.cluster.plan.actions.contains(it)))
+            .filter(|_| percent(50));
+        for _ in 0..one_of([1, 2, 4, 6]) {
+            let running = self.cluster.members().into_iter().filter(|node| node.runs());
+            let Some(node) = chance::pick(running) else { return false };
+            let mut table = self.tables.by_name.remove(name).unwrap_or_default();
+            match (table.strict, chance::within(0..10)) {
+                (None, 0..4) => self.create_strict(node, name, &mut table).await,
+                (Some(_), 0..4) => self.alter(node, name, &mut table).await,
+                (None, 4..7) | (Some(_), 4..8) => self.drop(node, name, &mut table).await,
+                _ => self.create_ordered(node, name, &mut table).await,
+            }
+            let is_promised = table.due != Due::Unknown && table.changed == now();
+            self.tables.by_name.insert(name.to_owned(), table);
+            if crash.is_some() && is_promised {
+                // No later change is to hide what the crash does to this one.
+                self.tables.names.retain(|other| other != name);
+                break;
+            }
+        }
+        if let Some(crash) = crash {
+            self.strike(crash, self.cluster.any_member()).await;
+        }
+        true
+    }
+
+    /// Cuts a node off, and creates one table on both sides. Each side picks a level. After the
+    /// heal the leader changes, so that either side may get the say.
+    async fn create_on_both_sides(&mut self) -> bool {
+        let one = self.cluster.any_member();
+        let others = self.cluster.members().into_iter().filter(|it| it.name() != one.name());
+        let Some(other) = chance::pick(others) else { return false };
+        self.strike(Action::Isolate, one).await;
+        sleep(chance::millis(0..6_000)).await;
+        let name = self.tables.new_name();
+        // Later changes are about other tables, so that the outcome lasts.
+        self.tables.names.pop();
+        let mut table = self.tables.by_name.remove(&name).unwrap_or_default();
+        for node in [one, other] {
+            match table.strict.is_none() && percent(50) {
+                true => self.create_strict(node, &name, &mut table).await,
+                false => self.create_ordered(node, &name, &mut table).await,
+            }
+        }
+        self.tables.by_name.insert(name, table);
+        self.mend_each().await;
+        self.fail_over().await
+    }
+
+    /// Tries again, as the refusal has advised.
+    pub(super) async fn repeat_refused_create(&mut self) {
+        let Some((node, name)) = self.tables.refused.take_if(|(node, _)| node.runs()) else {
+            return;
+        };
+        let mut table = self.tables.by_name.remove(&name).unwrap_or_default();
+        if table.strict.is_none() {
+            see(Sight::CreateRepeated);
+            self.create_strict(node, &name, &mut table).await;
+        }
+        self.tables.by_name.insert(name, table);
+    }
+
+    async fn command(&self, node: &'static Node, command: &str) -> Outcome<()> {
+        let outcome = client::ask(self.cluster, node, command).await.map(drop);
+        let answer = outcome.as_ref().map_or_else(|miss| miss.text(), |()| "OK");
+        tell_of(&[node], &format!("{command}: {answer:.100}"));
+        outcome
+    }
+
+    async fn create_strict(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+        let number = table.number;
+        let index = number.map(|number| format!(" INDEX {number}")).unwrap_or_default();
+        table.due = Due::Unknown;
+        let command = format!("TOMBOLO CREATE {name} CONSISTENCY strict{index}");
+        let created = self.command(node, &command).await;
+        self.note_create(table, "strict", &created);
+        if let Err(miss) = &created
+            && !miss.text().starts_with("ERR")
+        {
+            table.was_refused |= miss.text().starts_with("TRYAGAIN");
+            self.tables.refused = Some((node, name.to_owned()));
+        }
+        if created.is_ok() {
+            see(Sight::StrictCreated);
+            let database = Database::new(number, name, true);
+            self.cluster.databases.borrow_mut().push(database);
+            table.strict = Some(database);
+            table.suspect = None;
+            table.created = now();
+            if self.is_apart() {
+                table.suspect(Known::CreateInSplit);
+            }
+        }
+    }
+
+    async fn create_ordered(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+        if table.due == Due::Gone {
+            table.due = Due::Unknown;
+        }
+        let command = format!("TOMBOLO CREATE {name} CONSISTENCY ordered");
+        let created = self.command(node, &command).await;
+        self.note_create(table, "ordered", &created);
+        if created.is_ok()
+            && percent(80)
+            && let Ok(mut client) = Client::connect(self.cluster, node).await
+            && client.select(name).await.is_ok()
+        {
+            let _ = client.ask("SET used 1").await;
+        }
+    }
+
+    fn note_create(&self, table: &mut Table, level: &'static str, outcome: &Outcome<()>) {
+        if !outcome.as_ref().is_err_and(|miss| miss.text().starts_with("ERR")) {
+            table.levels.insert(level);
+            table.was_created_apart |= self.is_apart();
+        }
+    }
+
+    async fn alter(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+        let limit = chance::within(1 << 30..1 << 31) | 1;
+        table.due = Due::Unknown;
+        let is_strict = self.is_strict_on(node, name).await;
+        let command = format!("TOMBOLO ALTER {name} MAX_MEMORY {limit}");
+        if table.limits.iter().all(|(_, heard)| *heard <= now()) {
+            table.limits.clear();
+        }
+        let altered = self.command(node, &command).await;
+        let is_calm = self.faults.is_empty() && !self.is_apart();
+        let heard = if is_calm { now() + 2 * self.cluster.plan.delay } else { Duration::MAX };
+        table.limits.push((limit, heard));
+        if altered.is_ok() && is_strict {
+            see(Sight::StrictAltered);
+            table.due = Due::Limit(limit);
+            table.changed = now();
+        }
+    }
+
+    /// Drops what the node shows under the name. That may be another table than the strict one.
+    async fn drop(&mut self, node: &'static Node, name: &str, table: &mut Table) {
+        let is_meant = self.is_strict_on(node, name).await || self.faults.is_empty();
+        let strict = table.strict.take_if(|_| is_meant);
+        strict.inspect(|database| database.has_ended.set(true));
+        table.due = Due::Unknown;
+        let dropped = self.command(node, &format!("TOMBOLO DROP {name}")).await;
+        table.was_dropped_in_fault |= dropped.is_ok() && self.is_apart();
+        if dropped.is_ok() && !self.is_apart() {
+            table.levels.clear();
+            table.limits.clear();
+            table.was_created_apart = false;
+        }
+        if dropped.is_ok() && strict.is_some() {
+            see(Sight::StrictDropped);
+            table.due = Due::Gone;
+            table.changed = now();
+        }
+    }
+
+    async fn is_strict_on(&self, node: &'static Node, name: &str) -> bool {
+        let tables = listing(self.cluster, node).await.unwrap_or_default();
+        tables.get(name).is_some_and(|(declaration, _)| declaration.contains("strict"))
+    }
+
+    /// Checks the tables of a cluster that has converged.
+    pub(super) async fn check_tables(&self) {
+        let Ok(tables) = listing(self.cluster, self.cluster.members()[0]).await else { return };
+        for (name, table) in &self.tables.by_name {
+            let declaration = tables.get(name).map(|(declaration, _)| declaration);
+            let has = |limit: u64| declaration.is_some_and(|it| it.contains(&limit.to_string()));
+            let holds = match table.due {
+                Due::Unknown => true,
+                // A late `SELECT 7` creates an ordered `db7`.
+                Due::Gone => {
+                    declaration.is_none_or(|it| name.starts_with("db") && !it.contains("strict"))
+                }
+                Due::Limit(limit) => has(limit),
+            };
+            if !holds {
+                let text = format!("{name} is {declaration:?}, and should be {:?}", table.due);
+                let is_overtaken =
+                    table.due != Due::Gone && table.limits.iter().any(|it| has(it.0));
+                let known = table.suspect.or(is_overtaken.then_some(Known::AlterOvertaken));
+                fail(Promise::TablesStay, known, text);
+            }
+        }
+    }
+
+    /// Backs a table up on one node, changes it, and restores it on another. Faults may last. If
+    /// every step says OK, a third node must show the table as it was.
+    pub(super) async fn restore(&mut self) -> bool {
+        let is_calm = self.faults.is_empty();
+        let restored = self.try_restore().await;
+        tell_of(&[], &format!("a backup is restored: {:.200}", format!("{restored:?}")));
+        match restored {
+            Ok([saved, found]) if saved != found && is_calm => fail(
+                Promise::NothingLost,
+                None,
+                format!("the backup had {saved}, and {found} is back"),
+            ),
+            restored => restored.is_ok(),
+        }
+    }
+
+    /// Returns the keys and values before the backup, and after the restore.
+    async fn try_restore(&self) -> Outcome<[String; 2]> {
+        let any = || self.cluster.any_member();
+        let mut client = Client::connect(self.cluster, any()).await?;
+        client.ask(&format!("TOMBOLO CREATE archive CONSISTENCY strict INDEX {RESTORED}")).await?;
+        client.select(RESTORED).await?;
+        let read = async |client: &mut Client| {
+            let values = client.ask("MGET kept new").await?;
+            Ok(format!("{:?}", values.elements().iter().map(text).collect::<Vec<_>>()))
+        };
+        client.ask(&format!("SET kept {}", chance::any())).await?;
+        client.ask("DEL new").await?;
+        let saved = read(&mut client).await?;
+        let backup = "GET /api/v1/backup?table=archive";
+        let backup = client::http(self.cluster, any(), backup, &[]).await?;
+        client.ask("MSET kept changed new added").await?;
+        let restore = "POST /api/v1/restore?table=archive&exact=true";
+        client::http(self.cluster, any(), restore, &backup).await?;
+        Ok([saved, read(&mut client).await?])
+    }
+}

@@ -1,0 +1,87 @@
+//! The choices that hold for a whole run.
+
+use crate::verdict::Action;
+use std::time::Duration;
+use tombolo_world::chance::{self, one_of, percent};
+
+/// The faults of the runs that are about tables. Those go wrong only if several changes of one
+/// table meet a fault, which an even choice would seldom bring about.
+const BESIDE_TABLES: [Action; 9] = [
+    Action::Isolate,
+    Action::Isolate,
+    Action::Isolate,
+    Action::CutLinks,
+    Action::Freeze,
+    Action::Stop,
+    Action::StopAll,
+    Action::KillAll,
+    Action::PowerCutAll,
+];
+
+#[derive(Debug)]
+pub struct Plan {
+    /// Number of nodes at the beginning.
+    pub nodes: u8,
+    /// Number of the first nodes that have a data directory. Nodes that are added have one too.
+    pub disks: u8,
+    /// True if the nodes have `--expect`.
+    pub expects: bool,
+    /// True if the nodes are Sentinels. Those of a minority send their clients away, which hides
+    /// what these would have been told.
+    pub has_sentinels: bool,
+    /// True if the links are encrypted.
+    pub has_secret: bool,
+    pub snapshot_every: Duration,
+    /// True if large values make the strict log so long that it is compacted.
+    pub has_ballast: bool,
+    pub clients: usize,
+    /// True if the clients prefer the databases that merge, and else the strict ones.
+    pub prefers_merging: bool,
+    /// True if the operator may also take steps after which a known fault stops the cluster.
+    pub is_daring: bool,
+    /// Length of a step. No packet is faster.
+    pub tick: Duration,
+    /// Longest time that a packet takes.
+    pub delay: Duration,
+    /// Least time that a flush takes.
+    pub flush: Duration,
+    /// The time for which faults go on.
+    pub lasts: Duration,
+    /// Only a few kinds, so that rare ones get whole runs.
+    pub actions: Vec<Action>,
+}
+
+impl Plan {
+    pub fn has_clock_jumps(&self) -> bool {
+        [Action::ClockJump, Action::ClockJumpAll].iter().any(|jump| self.actions.contains(jump))
+    }
+
+    pub fn draw() -> Plan {
+        let is_about_tables = percent(30);
+        let nodes = if is_about_tables { 3 } else { one_of([1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 7]) };
+        let choices = if is_about_tables { &BESIDE_TABLES } else { Action::ALL };
+        let kinds = if is_about_tables { one_of([1, 2]) } else { one_of([1, 2, 3, 3, 4, 6, 10]) };
+        let mut actions: Vec<_> = (0..kinds).filter_map(|_| chance::pick(choices)).collect();
+        actions.extend([&Action::ChangeTables; 2].iter().filter(|_| is_about_tables));
+        actions.extend((is_about_tables && percent(30)).then_some(&Action::Failovers));
+        let prefers_merging = !is_about_tables && percent(35);
+        actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
+        Plan {
+            nodes,
+            disks: if percent(15) { nodes.min(3) } else { nodes },
+            expects: percent(50),
+            has_sentinels: percent(45),
+            has_secret: percent(5),
+            snapshot_every: Duration::from_secs(one_of([2, 2, 10, 60])),
+            has_ballast: !is_about_tables && percent(15),
+            clients: one_of([4, 8, 12]),
+            prefers_merging,
+            is_daring: percent(20),
+            tick: Duration::from_millis(one_of([1, 2, 5, 5, 10, 10, 10, 10, 10, 10])),
+            delay: Duration::from_millis(one_of([1, 1, 10, 40])),
+            flush: Duration::from_millis(one_of([0, 0, 0, 30])),
+            lasts: Duration::from_secs(one_of([30, 60, 60, 150])),
+            actions: actions.into_iter().copied().collect(),
+        }
+    }
+}

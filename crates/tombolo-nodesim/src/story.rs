@@ -1,0 +1,136 @@
+//! The story of a run, and its end.
+
+use crate::verdict::{Action, Failure, Known, Promise, Report, Sight};
+use parking_lot::Mutex;
+use std::fmt::{self, Display, Write as _};
+use std::sync::LazyLock;
+use std::time::Duration;
+use tombolo_world::now;
+use tombolo_world::process::Process;
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+/// Number of the nodes' last warnings that the story of a failure has.
+const WARNINGS: usize = 12;
+
+/// Parts of the warnings that every start has.
+const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
+
+/// Parts of log lines that show rare events.
+const SIGNS: [(&str, Sight); 7] = [
+    ("the voters of the strict tables change", Sight::VotersChanged),
+    ("installing the leader's snapshot", Sight::SnapshotInstalled),
+    ("has a torn end", Sight::TornEnd),
+    ("restored from a snapshot", Sight::SnapshotLoaded),
+    ("this process has stood still", Sight::StallNoticed),
+    ("the Sentinel's master is", Sight::MasterChanged),
+    ("does not vote", Sight::DiskGivenUp),
+];
+
+#[derive(Default)]
+struct Story {
+    /// True if each line is printed at once, with the logs and the requests.
+    is_loud: bool,
+    /// The lines, each with true if it is the director's.
+    lines: Vec<(bool, String)>,
+    report: Report,
+}
+
+static STORY: LazyLock<Mutex<Story>> = LazyLock::new(Mutex::default);
+
+/// Begins to collect the logs of the nodes. `log` chooses those of a loud run, as `--log` does.
+pub fn begin(log: Option<Targets>) {
+    STORY.lock().is_loud = log.is_some();
+    let usual = Targets::new().with_target("tombolo", LevelFilter::INFO);
+    tracing_subscriber::registry().with(log.unwrap_or(usual)).with(Logs).init();
+    std::panic::set_hook(Box::new(|panic| {
+        let place = Process::running().map_or("the simulator", |process| &process.machine.name);
+        fail(Promise::NoPanic, None, format!("{place} {panic}"));
+    }));
+}
+
+/// Formats a time of the run.
+pub fn at(time: Duration) -> String {
+    format!("{:.3} s", time.as_secs_f64())
+}
+
+fn line(is_director: bool, text: impl Display) {
+    let line = format!("{:>10}  {text}", at(now()));
+    let mut story = STORY.lock();
+    if story.is_loud {
+        println!("{line}");
+    }
+    story.lines.push((is_director, line));
+}
+
+/// Tells a step of the director.
+pub fn tell(text: impl Display) {
+    line(true, text);
+}
+
+/// Tells a detail, which only a loud run shows.
+pub fn mention(text: fmt::Arguments<'_>) {
+    if STORY.lock().is_loud {
+        println!("{:>10}      {text}", at(now()));
+    }
+}
+
+pub fn see(sight: Sight) {
+    *STORY.lock().report.sights.entry(sight).or_default() += 1;
+}
+
+pub fn count_action(action: Action) {
+    *STORY.lock().report.actions.entry(action).or_default() += 1;
+}
+
+pub fn count_request() {
+    STORY.lock().report.requests += 1;
+}
+
+/// Ends the run with a broken promise.
+pub fn fail(promise: Promise, known: Option<Known>, text: impl Display) -> ! {
+    let text = text.to_string();
+    let mut story = STORY.lock();
+    let mut earlier = story.lines.iter().filter(|(is_director, _)| !is_director).count();
+    story.lines.retain(|(is_director, _)| {
+        earlier -= usize::from(!is_director);
+        *is_director || earlier < WARNINGS
+    });
+    let lines = story.lines.drain(..).map(|(_, line)| line).collect();
+    story.report.failure = Some(Failure { promise, text, known, story: lines });
+    drop(story);
+    end()
+}
+
+/// Ends the process. Its last line is the report.
+pub fn end() -> ! {
+    let report = &mut STORY.lock().report;
+    report.seconds = now().as_secs();
+    report.digest = tombolo_world::digest();
+    println!("{}", serde_json::to_string(report).expect("a report is plain data"));
+    std::process::exit(0)
+}
+
+struct Logs;
+
+impl<S: Subscriber> Layer<S> for Logs {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let Some(process) = Process::running().filter(|it| !it.has_ended()) else { return };
+        let mut text = format!("{}:", process.machine.name);
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(text, " {value:?}"),
+                name => write!(text, " {name}={value:?}"),
+            };
+        });
+        SIGNS.iter().filter(|(sign, _)| text.contains(sign)).for_each(|(_, sight)| see(*sight));
+        let is_routine = ROUTINE.iter().any(|warning| text.contains(warning));
+        match *event.metadata().level() {
+            Level::ERROR | Level::WARN if !is_routine => line(false, format_args!("  {text}")),
+            _ => mention(format_args!("{text}")),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The promises that a run checks, the rare events that it counts, and its report.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Declares an enum with the list `ALL` of its variants.
+macro_rules! listed {
+    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident,)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+        pub enum $name { $($(#[$each])* $variant,)* }
+
+        impl $name {
+            pub const ALL: &[$name] = &[$($name::$variant,)*];
+        }
+    };
+}
+
+/// A promise to users.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Promise {
+    OneOrder,
+    OneHolder,
+    JobsOnce,
+    AtMostOnce,
+    OwnWrites,
+    Messages,
+    NothingLost,
+    DeletesStay,
+    TablesStay,
+    Convergence,
+    BoundedTime,
+    Serves,
+    SidesServe,
+    Voters,
+    Sentinel,
+    Alarm,
+    Expiry,
+    Rest,
+    NoPanic,
+    Ends,
+}
+
+impl Promise {
+    pub fn text(self) -> &'static str {
+        match self {
+            Promise::OneOrder => "a database has one order",
+            Promise::AtMostOnce => "a request is executed at most once, and a refused one never",
+            Promise::OwnWrites => "a connection reads its own writes",
+            Promise::Messages => "a listener gets every message, or loses its connection",
+            Promise::SidesServe => "every side of a split serves the tables that merge",
+            Promise::OneHolder => "a lock has one holder",
+            Promise::JobsOnce => "each job goes to one worker",
+            Promise::NothingLost => "an acknowledged write stays",
+            Promise::DeletesStay => "an acknowledged delete stays",
+            Promise::TablesStay => "an acknowledged create, alter or drop stays",
+            Promise::Convergence => "all nodes converge",
+            Promise::BoundedTime => "every request ends in bounded time",
+            Promise::Serves => "a healthy majority serves",
+            Promise::Voters => "the voters follow the nodes",
+            Promise::Sentinel => "the Sentinels name a node that serves",
+            Promise::Alarm => "a voter whose disk fails raises an alarm",
+            Promise::Expiry => "a key expires",
+            Promise::Rest => "a node returns to its size at rest",
+            Promise::NoPanic => "nothing panics",
+            Promise::Ends => "the run ends",
+        }
+    }
+}
+
+listed! {
+    /// A fault of Tombolo that is not mended yet. A run that meets one ends there, and does not
+    /// fail. `docs/reliability.md` has a seed for each.
+    Known {
+        /// A strict table that is created while a node is away shares its number, or its name, with
+        /// another.
+        CreateInSplit,
+        /// A crash undoes a drop or an alteration of a strict table.
+        ChangeLostInCrash,
+        /// An alteration of a strict table loses to an earlier one that its node has not heard of.
+        AlterOvertaken,
+        /// A drop without a majority destroys a strict table.
+        DropByMinority,
+        /// Two tables of one name, of which one is strict, stop all strict tables.
+        RefusedCreate,
+        /// The voters do not follow when machines are replaced or removed.
+        VotersLost,
+        /// The Sentinels name a node that has no leader of the strict tables.
+        SentinelWithoutLeader,
+        /// Calls hang as long as a disk does.
+        HangingDisk,
+    }
+}
+
+listed! {
+    /// A thing that the director does to the cluster.
+    Action {
+        Isolate,
+        Split,
+        CutLinks,
+        OneWayCut,
+        SlowLink,
+        Reset,
+        Kill,
+        KillAll,
+        PowerCut,
+        PowerCutAll,
+        Stop,
+        StopAll,
+        Freeze,
+        Failovers,
+        SlowDisk,
+        FailingDisk,
+        FullDisk,
+        HangingDisk,
+        ClockJump,
+        ClockJumpAll,
+        ClockDrift,
+        FullMemory,
+        LoseDisk,
+        FlipBit,
+        AddNode,
+        RemoveNode,
+        ReplaceMachines,
+        ChangeTables,
+        ChangeMergingTable,
+        Restore,
+    }
+}
+
+listed! {
+    /// An event that a long run must have seen.
+    Sight {
+        Uncertain,
+        Refused,
+        OutOfMemory,
+        WatchFailed,
+        LongScript,
+        LockTaken,
+        WaiterWoken,
+        ProbedMajority,
+        StrictCreated,
+        StrictAltered,
+        StrictDropped,
+        ReadElsewhere,
+        SubscriberCutOff,
+        Invalidated,
+        CreateRepeated,
+        VotersChanged,
+        SnapshotInstalled,
+        TornEnd,
+        SnapshotLoaded,
+        StallNoticed,
+        MasterChanged,
+        DiskGivenUp,
+    }
+}
+
+/// The result of one seed.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Report {
+    /// Simulated seconds.
+    pub seconds: u64,
+    pub requests: u64,
+    /// Hash of all bytes on all sockets and disks.
+    pub digest: u64,
+    pub actions: BTreeMap<Action, u64>,
+    pub sights: BTreeMap<Sight, u64>,
+    pub failure: Option<Failure>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Failure {
+    pub promise: Promise,
+    pub text: String,
+    pub known: Option<Known>,
+    /// The director's steps, and the last warnings of the nodes.
+    pub story: Vec<String>,
+}

@@ -1,0 +1,71 @@
+//! A list in a database that merges. It shows each request that was executed twice, or although it
+//! was refused.
+
+use super::ledger::{LONG, SCRIPT};
+use super::{Database, next};
+use crate::client::{Client, Miss, Outcome, number};
+use crate::cluster::{Cluster, Holder};
+use crate::verdict::Promise;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_cli::client::Batch;
+use tombolo_world::chance::{self, one_of};
+
+/// The outcome of the append of each value.
+#[derive(Default)]
+pub struct Journal(RefCell<BTreeMap<u64, Outcome<Holder>>>);
+
+impl Journal {
+    /// Sends a pipeline of appends: as commands, as scripts, or in transactions.
+    pub async fn append(&self, client: &mut Client) {
+        let mut batch = Batch::default();
+        let mut places = Vec::new();
+        for _ in 0..one_of([1, 1, 2, 5]) {
+            let value = next();
+            let word = &value.to_string();
+            match chance::within(0..30) {
+                0 => batch.push(["EVAL", SCRIPT, "1", "journal", word, LONG]),
+                1..8 => batch.push(["EVAL", SCRIPT, "1", "journal", word, "0"]),
+                8..16 => {
+                    batch.push(["MULTI"]);
+                    batch.push(["RPUSH", "journal", word]);
+                    batch.push(["EXEC"]);
+                }
+                _ => batch.push(["RPUSH", "journal", word]),
+            }
+            places.push((value, batch.count() - 1));
+        }
+        let outcomes = client.each_of(batch).await;
+        for (value, place) in places {
+            self.0.borrow_mut().insert(value, outcomes[place].clone().map(|_| client.holder()));
+        }
+    }
+
+    pub async fn check_end(
+        &self,
+        database: &Database,
+        cluster: &Cluster,
+        client: &mut Client,
+    ) -> Outcome<()> {
+        let mut there = BTreeSet::new();
+        for value in client.ask("LRANGE journal 0 -1").await?.elements().iter().map(number) {
+            if !there.insert(value) {
+                database.broken(Promise::AtMostOnce, format!("the journal has {value} twice"));
+            }
+        }
+        for (value, outcome) in &*self.0.borrow() {
+            match (outcome, there.contains(value)) {
+                (Ok(holder), false) if cluster.keeps(holder) => {
+                    let text = format!("the journal lacks {value}, which {holder} had");
+                    database.broken(Promise::NothingLost, text);
+                }
+                (Err(Miss::Refused(why)), true) => {
+                    let text = format!("the journal has {value}, which got {why:?}");
+                    database.broken(Promise::AtMostOnce, text);
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}

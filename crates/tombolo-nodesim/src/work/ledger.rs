@@ -1,0 +1,273 @@
+//! A list that only grows, by values that are all different.
+//!
+//! Each reply says how long the list was, so it names the request's place in the one order. The
+//! history is linearizable exactly if these places agree with each other, with the content, and
+//! with the order of time. That needs no search, and a failure names two requests.
+
+use super::{Database, next};
+use crate::client::{Client, Miss, Outcome, number};
+use crate::story::{at, see};
+use crate::verdict::{Promise, Sight};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+use tombolo_cli::client::{Batch, Reply};
+use tombolo_world::chance;
+use tombolo_world::now;
+
+/// Appends to all its keys, after as many commands as its second argument says.
+pub const SCRIPT: &str = "for i = 1, tonumber(ARGV[2]) do redis.call('LLEN', KEYS[1]) end \
+    local lengths = {} \
+    for i, key in ipairs(KEYS) do lengths[i] = redis.call('RPUSH', key, ARGV[1]) end \
+    return lengths";
+
+/// Number of commands that make a script long.
+pub const LONG: &str = "6000";
+
+/// The promise of a database for its reads.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Reads {
+    Linearizable,
+    /// From this time on, a read has every write that was answered. It may have others too, which
+    /// a later read on another node lacks.
+    Local(Duration),
+}
+
+pub struct Ledger {
+    pub reads: Reads,
+    /// One list, or two that every request changes or reads together.
+    keys: Vec<String>,
+    known: RefCell<Knowledge>,
+}
+
+#[derive(Default)]
+struct Knowledge {
+    /// For each place from 1 on, the first reply that showed it to be filled.
+    filled: Vec<Rc<Witness>>,
+    /// The greatest length that the reply to a write has shown.
+    answered: usize,
+    /// The value in each place, as far as a reply has shown it.
+    values: BTreeMap<u64, (u64, Rc<Witness>)>,
+    /// The values that were sent and not refused. Each is also the moment of its request.
+    sent: BTreeSet<u64>,
+}
+
+/// A reply, for the story.
+struct Witness {
+    moment: u64,
+    text: String,
+}
+
+/// A request that is under way.
+struct Asked {
+    /// The length that the list is known to have had before.
+    floor: usize,
+    text: String,
+}
+
+impl Ledger {
+    pub fn new(database: u64, lists: u8, reads: Reads) -> Ledger {
+        let keys = (0..lists).map(|list| format!("ledger:{database}:{lists}:{list}")).collect();
+        Ledger { reads, keys, known: RefCell::default() }
+    }
+
+    pub async fn step(&self, database: &Database, client: &mut Client) {
+        let is_single = self.keys.len() == 1;
+        match chance::within(0..20) {
+            0 => _ = self.read_all(database, client).await,
+            1..7 => _ = self.read_length(database, client).await,
+            7..10 => self.append_if_unchanged(database, client).await,
+            10..13 => self.append_by_script(database, client).await,
+            13..18 if is_single => self.append_in_pipeline(database, client).await,
+            _ => _ = self.append_in_transaction(database, client).await,
+        }
+    }
+
+    fn ask(&self, client: &Client, what: &str) -> Asked {
+        let text = format!("{what} on {} at {}", client.node.name(), at(now()));
+        Asked { floor: self.known.borrow().filled.len(), text }
+    }
+
+    fn ask_to_read(&self, client: &Client, what: &str) -> Asked {
+        let asked = self.ask(client, what);
+        match self.reads {
+            Reads::Linearizable => asked,
+            Reads::Local(since) if now() < since => Asked { floor: 0, ..asked },
+            Reads::Local(_) => Asked { floor: self.known.borrow().answered, ..asked },
+        }
+    }
+
+    fn new_value(&self) -> u64 {
+        let value = next();
+        self.known.borrow_mut().sent.insert(value);
+        value
+    }
+
+    /// Returns a command for each list. They are a transaction if there are two lists.
+    fn for_each_list(&self, command: &str, rest: &[&str]) -> Batch {
+        let mut batch = Batch::default();
+        self.keys.iter().for_each(|key| batch.push([&[command, key], rest].concat()));
+        batch
+    }
+
+    /// Reads all lists at one moment, and returns the first.
+    async fn read(&self, database: &Database, client: &mut Client, batch: Batch) -> Outcome {
+        if self.keys.len() == 1 {
+            return client.last_of(batch).await;
+        }
+        let replies = client.last_of(batch.into_transaction()).await?;
+        self.same(database, &replies)
+    }
+
+    fn same(&self, database: &Database, replies: &Reply) -> Outcome {
+        let [first, others @ ..] = replies.elements() else {
+            see(Sight::WatchFailed);
+            return Err(Miss::Refused("a watched key has changed".to_owned()));
+        };
+        if others.iter().any(|other| other != first) {
+            let text = format!("a transaction is torn: {:?} answer {replies:?}", self.keys);
+            database.broken(Promise::OneOrder, text);
+        }
+        Ok(first.clone())
+    }
+
+    pub async fn read_length(&self, database: &Database, client: &mut Client) -> Outcome<u64> {
+        let asked = self.ask_to_read(client, "LLEN");
+        let length = number(&self.read(database, client, self.for_each_list("LLEN", &[])).await?);
+        self.shown(database, &asked, length, 0);
+        Ok(length)
+    }
+
+    pub async fn read_all(&self, database: &Database, client: &mut Client) -> Outcome<()> {
+        let asked = self.ask_to_read(client, "LRANGE");
+        let list = self.read(database, client, self.for_each_list("LRANGE", &["0", "-1"])).await?;
+        let values: Vec<u64> = list.elements().iter().map(number).collect();
+        let witness = self.shown(database, &asked, values.len() as u64, 0);
+        let mut seen = BTreeSet::new();
+        for (place, value) in (1..).zip(values) {
+            if !seen.insert(value) {
+                database.broken(Promise::OneOrder, format!("{}: {value} twice", witness.text));
+            }
+            self.placed(database, place, value, &witness);
+        }
+        Ok(())
+    }
+
+    async fn append_in_pipeline(&self, database: &Database, client: &mut Client) {
+        let values: Vec<u64> =
+            (0..chance::one_of([1, 1, 3, 12])).map(|_| self.new_value()).collect();
+        let mut batch = Batch::default();
+        values.iter().for_each(|value| batch.push(["RPUSH", &self.keys[0], &value.to_string()]));
+        let mut asked = self.ask(client, "RPUSH");
+        for (value, outcome) in values.into_iter().zip(client.each_of(batch).await) {
+            // The commands of one connection take effect in their order.
+            if let Some(length) = self.appended(database, &asked, value, outcome) {
+                asked.floor = length as usize;
+            }
+        }
+    }
+
+    async fn append_in_transaction(&self, database: &Database, client: &mut Client) -> Option<u64> {
+        let value = self.new_value();
+        let asked = self.ask(client, "RPUSH in MULTI");
+        let batch = self.for_each_list("RPUSH", &[&value.to_string()]).into_transaction();
+        let outcome = client.last_of(batch).await.and_then(|it| self.same(database, &it));
+        self.appended(database, &asked, value, outcome)
+    }
+
+    async fn append_by_script(&self, database: &Database, client: &mut Client) {
+        let value = self.new_value();
+        let asked = self.ask(client, "RPUSH in a script");
+        let is_long = chance::percent(5);
+        let [count, word] = [self.keys.len() as u64, value].map(|number| number.to_string());
+        let mut words = vec!["EVAL", SCRIPT, &count];
+        words.extend(self.keys.iter().map(String::as_str));
+        words.extend([word.as_str(), if is_long { LONG } else { "0" }]);
+        let outcome = client.last_of(Batch::of(words)).await;
+        let outcome = outcome.and_then(|replies| self.same(database, &replies));
+        if self.appended(database, &asked, value, outcome).is_some() && is_long {
+            see(Sight::LongScript);
+        }
+    }
+
+    async fn append_if_unchanged(&self, database: &Database, client: &mut Client) {
+        let key = &self.keys[0];
+        let asked = self.ask_to_read(client, "LLEN under WATCH");
+        if client.ask(&format!("WATCH {key}")).await.is_ok()
+            && let Ok(length) = client.ask(&format!("LLEN {key}")).await.map(|it| number(&it))
+        {
+            let read = self.shown(database, &asked, length, 0);
+            let appended = self.append_in_transaction(database, client).await;
+            if let Some(after) = appended.filter(|after| *after != length + 1) {
+                let text = format!("{}, but the RPUSH in its EXEC gave {after}", read.text);
+                database.broken(Promise::OneOrder, text);
+            }
+        }
+        let _ = client.ask("UNWATCH").await;
+    }
+
+    /// Checks the outcome of an append, and returns the new length if it has one.
+    fn appended(
+        &self,
+        database: &Database,
+        asked: &Asked,
+        value: u64,
+        got: Outcome,
+    ) -> Option<u64> {
+        match got {
+            Ok(length) => {
+                let witness = self.shown(database, asked, number(&length), 1);
+                self.placed(database, number(&length), value, &witness);
+                return Some(number(&length));
+            }
+            Err(Miss::Refused(why)) => {
+                let mut known = self.known.borrow_mut();
+                known.sent.remove(&value);
+                if let Some((_, by)) = known.values.values().find(|(it, _)| *it == value) {
+                    let text =
+                        format!("{} got {why:?}, but {} with its value", asked.text, by.text);
+                    database.broken(Promise::OneOrder, text);
+                }
+            }
+            Err(Miss::Uncertain(_)) => {}
+        }
+        None
+    }
+
+    /// Checks a reply that shows a length, of which the request itself has `added` some.
+    fn shown(&self, database: &Database, asked: &Asked, length: u64, added: u64) -> Rc<Witness> {
+        let text = format!("{} gave length {length} at {}", asked.text, at(now()));
+        let witness = Rc::new(Witness { moment: next(), text });
+        let mut known = self.known.borrow_mut();
+        if length < asked.floor as u64 + added {
+            let earlier = asked.floor.checked_sub(1).and_then(|place| known.filled.get(place));
+            let earlier = earlier.map_or("the list was empty", |earlier| &earlier.text);
+            database.broken(Promise::OneOrder, format!("{earlier}, and then {}", witness.text));
+        }
+        if added > 0 {
+            known.answered = known.answered.max(length as usize);
+        }
+        let longest = known.filled.len().max(length as usize);
+        known.filled.resize(longest, Rc::clone(&witness));
+        witness
+    }
+
+    /// Checks a reply that shows `value` in a place.
+    fn placed(&self, database: &Database, place: u64, value: u64, witness: &Rc<Witness>) {
+        let known = &mut *self.known.borrow_mut();
+        let (before, by) = known.values.entry(place).or_insert((value, Rc::clone(witness)));
+        let filled = &known.filled[place as usize - 1];
+        let wrong = if *before != value {
+            format!("but {} with {before} there", by.text)
+        } else if !known.sent.contains(&value) {
+            "although that was refused".to_owned()
+        } else if filled.moment < value {
+            format!("but before that was sent, {}", filled.text)
+        } else {
+            return;
+        };
+        let text = format!("{} with {value} in place {place}, {wrong}", witness.text);
+        database.broken(Promise::OneOrder, text);
+    }
+}

@@ -1,0 +1,100 @@
+//! A lock with a lease and a fencing token, by the recipe of `docs/consistency.md`.
+
+use super::{Database, next};
+use crate::client::{Client, Outcome, number};
+use crate::cluster::Cluster;
+use crate::story::{at, see};
+use crate::verdict::{Promise, Sight};
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_cli::client::{Batch, Reply};
+use tombolo_world::chance;
+use tombolo_world::now;
+
+const SCRIPT: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then \
+    return redis.call('INCR', KEYS[2]) end";
+
+const LEASE: Duration = Duration::from_secs(8);
+
+/// The part of the lease that clocks may take which differ as much as `max-drift` allows.
+const DRIFT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Lock(RefCell<Vec<Holder>>);
+
+struct Holder {
+    token: u64,
+    /// The moment of the reply that gave the lock.
+    got: u64,
+    /// The time until which the client is sure to hold it.
+    until: Duration,
+    text: String,
+}
+
+impl Lock {
+    pub async fn step(&self, database: &Database, cluster: &Cluster, client: &mut Client) {
+        let [lock, counter] = ["lock", "token"].map(|key| format!("{key}:{}", database.id));
+        let me = next();
+        let began = now();
+        let lease = LEASE.as_millis().to_string();
+        let words = ["EVAL", SCRIPT, "2", &lock, &counter, &me.to_string(), &lease];
+        match client.last_of(Batch::of(words)).await {
+            Ok(Reply::Bulk(None)) => return,
+            Ok(token) => {
+                // A clock that jumps may end a lease early, but cannot reorder anything.
+                let is_timed = !cluster.plan.has_clock_jumps();
+                let until = if is_timed { began + LEASE - DRIFT } else { began };
+                let text = format!("{} gave the lock at {}", client.node.name(), at(now()));
+                let token = number(&token);
+                self.taken(database, me, Holder { token, got: next(), until, text });
+                sleep(chance::millis(0..chance::one_of([100, 1_500]))).await;
+                let mut holders = self.0.borrow_mut();
+                holders.iter_mut().filter(|it| it.token == token).for_each(|it| it.until = now());
+            }
+            Err(_) => {}
+        }
+        let _ = client.ask(&format!("DELEX {lock} IFEQ {me}")).await;
+    }
+
+    /// Checks a new holder, who asked at the moment `asked`.
+    fn taken(&self, database: &Database, asked: u64, new: Holder) {
+        see(Sight::LockTaken);
+        let mut holders = self.0.borrow_mut();
+        for old in holders.iter() {
+            if old.token == new.token || old.got < asked && old.token > new.token {
+                let tokens = format!("with the tokens {} and {}", old.token, new.token);
+                database
+                    .broken(Promise::OneHolder, format!("{}; {}; {tokens}", old.text, new.text));
+            }
+            if now() < old.until.min(new.until) {
+                let text = format!("{}, and before its release {}", old.text, new.text);
+                database.broken(Promise::OneHolder, text);
+            }
+        }
+        holders.push(new);
+    }
+}
+
+/// Checks that a lease ends, whatever the clocks have done before. The table's time may stand still
+/// until `runs_from`.
+pub async fn check_expiry(
+    database: &Database,
+    client: &mut Client,
+    runs_from: Duration,
+) -> Outcome<()> {
+    client.ask("SET lease 1 PX 100").await?;
+    let set = now();
+    loop {
+        let began = now();
+        sleep(Duration::from_millis(300)).await;
+        let age = now() - set;
+        if number(&client.ask("EXISTS lease").await?) == 0 {
+            return Ok(());
+        }
+        if began >= runs_from {
+            let text = format!("{} shows a lease of 100 ms after {age:?}", client.node.name());
+            database.broken(Promise::Expiry, text);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! A set and a counter in a database that merges.
+//!
+//! A write must stay as long as a process that has shown it runs, or has saved it.
+
+use super::{Database, next};
+use crate::client::{Client, Miss, Outcome, number};
+use crate::cluster::{Cluster, Holder};
+use crate::story::see;
+use crate::verdict::{Promise, Sight};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_cli::client::Reply;
+use tombolo_world::chance;
+use tombolo_world::now;
+
+#[derive(Default)]
+pub struct Merging(RefCell<State>);
+
+#[derive(Default)]
+struct State {
+    /// The members that were added, and that nobody has tried to remove.
+    added: BTreeMap<u64, Vec<Holder>>,
+    /// The members that a client has tried to remove, with the process that has acknowledged that.
+    removed: BTreeMap<u64, Option<Holder>>,
+    /// The processes that have acknowledged increments, one for each.
+    increments: Vec<Holder>,
+    /// Number of increments that were not refused.
+    tried: u64,
+}
+
+impl State {
+    fn hold(&mut self, member: u64, holder: Holder) {
+        if !self.removed.contains_key(&member) {
+            let holders = self.added.entry(member).or_default();
+            if !holders.iter().any(|other| std::ptr::eq(other.process, holder.process)) {
+                holders.push(holder);
+            }
+        }
+    }
+}
+
+impl Merging {
+    pub async fn step(&self, database: &Database, cluster: &Cluster, client: &mut Client) {
+        if cluster.whole_since().is_some_and(|since| since <= now()) && chance::percent(50) {
+            let _ = self.read_elsewhere(database, cluster, client).await;
+            return;
+        }
+        match chance::within(0..10) {
+            0..4 => {
+                let member = next();
+                if client.ask(&format!("SADD set {member}")).await.is_ok() {
+                    self.0.borrow_mut().hold(member, client.holder());
+                    let own = client.ask(&format!("SISMEMBER set {member}")).await;
+                    if matches!(own, Ok(Reply::Integer(0)))
+                        && self.0.borrow().added.contains_key(&member)
+                    {
+                        let text = format!("{} lacks {member} after its OK", client.holder());
+                        database.broken(Promise::OwnWrites, text);
+                    }
+                }
+            }
+            4..6 => {
+                let added = chance::pick(self.0.borrow().added.keys().copied());
+                let Some(member) = added else { return };
+                self.0.borrow_mut().added.remove(&member);
+                self.0.borrow_mut().removed.insert(member, None);
+                if let Ok(Reply::Integer(1)) = client.ask(&format!("SREM set {member}")).await {
+                    self.0.borrow_mut().removed.insert(member, Some(client.holder()));
+                }
+            }
+            6..9 => {
+                let outcome = client.ask("INCR counter").await;
+                let mut state = self.0.borrow_mut();
+                state.tried += u64::from(!matches!(outcome, Err(Miss::Refused(_))));
+                state.increments.extend(outcome.ok().map(|_| client.holder()));
+            }
+            _ => {
+                let Ok(members) = client.ask("SMEMBERS set").await else { return };
+                let mut state = self.0.borrow_mut();
+                members
+                    .elements()
+                    .iter()
+                    .for_each(|member| state.hold(number(member), client.holder()));
+            }
+        }
+    }
+
+    /// Checks that in a whole cluster OK means that every node has the write.
+    async fn read_elsewhere(
+        &self,
+        database: &Database,
+        cluster: &Cluster,
+        writer: &mut Client,
+    ) -> Outcome<()> {
+        let since = cluster.whole_since();
+        let mut reader = writer.to_any_node().await?;
+        reader.select(&database.selector).await?;
+        for _ in 0..3 {
+            let value = next();
+            writer.ask(&format!("SET fresh:{value} 1 EX 30")).await?;
+            let found = number(&reader.ask(&format!("EXISTS fresh:{value}")).await?);
+            see(Sight::ReadElsewhere);
+            if found == 0 && cluster.whole_since() == since {
+                let [writer, reader] = [writer.node.name(), reader.node.name()];
+                let text = format!("{writer} said OK to fresh:{value}, and then {reader} lacks it");
+                database.broken(Promise::NothingLost, text);
+            }
+        }
+        Ok(())
+    }
+
+    pub async fn check_end(
+        &self,
+        database: &Database,
+        cluster: &Cluster,
+        client: &mut Client,
+    ) -> Outcome<()> {
+        let members = client.ask("SMEMBERS set").await?;
+        let members: BTreeSet<u64> = members.elements().iter().map(number).collect();
+        let counter = client.ask("GET counter").await?;
+        let counter = if counter == Reply::Bulk(None) { 0 } else { number(&counter) };
+        let node = client.node.name();
+        let state = self.0.borrow();
+        let keeps = |holder: &&Holder| cluster.keeps(holder);
+        for (member, holders) in state.added.iter().filter(|(it, _)| !members.contains(it)) {
+            if let Some(holder) = holders.iter().find(keeps) {
+                let text = format!("{node} lacks {member}, which {holder} had");
+                database.broken(Promise::NothingLost, text);
+            }
+        }
+        for (member, holder) in state.removed.iter().filter(|(it, _)| members.contains(it)) {
+            if let Some(holder) = holder.iter().find(keeps) {
+                let text = format!("{node} has {member}, which {holder} removed");
+                database.broken(Promise::DeletesStay, text);
+            }
+        }
+        let least = state.increments.iter().filter(keeps).count() as u64;
+        if !(least..=state.tried).contains(&counter) {
+            let text =
+                format!("the counter on {node} is {counter}, not {least} to {}", state.tried);
+            database.broken(Promise::NothingLost, text);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,206 @@
+//! The clients. Each kind of work is its own oracle, and judges by replies alone.
+
+mod journal;
+mod ledger;
+pub mod listening;
+mod lock;
+mod merging;
+mod queue;
+
+use crate::client::{self, BOUND, Client, Outcome};
+use crate::cluster::{Cluster, Node};
+use crate::story;
+use crate::verdict::{Known, Promise};
+use journal::Journal;
+use ledger::{Ledger, Reads};
+use lock::Lock;
+use merging::Merging;
+use queue::Queue;
+use std::cell::Cell;
+use std::fmt::Display;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_cli::client::Batch;
+use tombolo_world::chance::{self, one_of, percent};
+
+/// A table as its clients know it: by the word that they select it with. So another table in its
+/// place is noticed.
+pub struct Database {
+    /// The database number, or else the name.
+    pub selector: String,
+    /// A number for the keys, which no other database of the run has.
+    id: u64,
+    pub name: String,
+    /// True once no promise holds, as from the moment at which an operator sends a drop.
+    pub has_ended: Cell<bool>,
+    /// The known fault that what the operator did may have brought about.
+    pub suspect: Cell<Option<Known>>,
+    content: Content,
+}
+
+#[expect(clippy::large_enum_variant, reason = "a run has few databases")]
+enum Content {
+    OneOrder { ledgers: [Ledger; 2], lock: Lock, queue: Queue },
+    Merging(Merging, Journal),
+}
+
+/// Returns a number that is greater than all earlier ones: a new value, or a moment in the order
+/// of the clients' events.
+fn next() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Relaxed)
+}
+
+impl Database {
+    pub fn new(number: Option<u8>, name: &str, is_strict: bool) -> &'static Database {
+        let selector = number.map_or_else(|| name.to_owned(), |number| number.to_string());
+        Database::with(selector, name, is_strict.then_some(Reads::Linearizable))
+    }
+
+    /// Returns new keys of an ordered database, for as long as the cluster is whole. `since` is the
+    /// time from which on writers wait for all nodes.
+    pub fn as_one_redis(&self, since: Duration) -> &'static Database {
+        Database::with(self.selector.clone(), &self.name, Some(Reads::Local(since)))
+    }
+
+    /// `one_order` is `None` for a database that merges.
+    fn with(selector: String, name: &str, one_order: Option<Reads>) -> &'static Database {
+        let id = next();
+        let content = match one_order {
+            Some(reads) => Content::OneOrder {
+                ledgers: [1, 2].map(|lists| Ledger::new(id, lists, reads)),
+                lock: Lock::default(),
+                queue: Queue::default(),
+            },
+            None => Content::Merging(Merging::default(), Journal::default()),
+        };
+        Box::leak(Box::new(Database {
+            selector,
+            id,
+            name: name.to_owned(),
+            has_ended: Cell::new(false),
+            suspect: Cell::new(None),
+            content,
+        }))
+    }
+
+    /// Ends the run, unless the promises of the database have ended.
+    pub fn broken(&self, promise: Promise, text: impl Display) {
+        if !self.has_ended.get() {
+            let text = format!("database {} ({}): {text}", self.selector, self.name);
+            story::fail(promise, self.suspect.get(), text);
+        }
+    }
+
+    async fn step(&self, cluster: &Cluster, client: &mut Client) {
+        match &self.content {
+            Content::Merging(_, journal) if percent(35) => journal.append(client).await,
+            Content::Merging(merging, _) => merging.step(self, cluster, client).await,
+            Content::OneOrder { ledgers, lock, queue } => match chance::within(0..10) {
+                0..4 => ledgers[0].step(self, client).await,
+                4..6 => ledgers[1].step(self, client).await,
+                6..8 => lock.step(self, cluster, client).await,
+                _ => queue.step(self, client).await,
+            },
+        }
+    }
+
+    /// Checks all content on one node, after the faults have ended and the nodes have converged.
+    pub async fn check_end(&self, cluster: &Cluster, client: &mut Client) -> Outcome<()> {
+        match &self.content {
+            Content::Merging(merging, journal) => {
+                merging.check_end(self, cluster, client).await?;
+                journal.check_end(self, cluster, client).await
+            }
+            Content::OneOrder { ledgers, queue, .. } => {
+                for ledger in ledgers {
+                    ledger.read_all(self, client).await?;
+                }
+                // After clocks were set back, writes go on from the latest stamp, if that is at
+                // most a minute ahead (rule 9). A clock may have jumped in both directions.
+                let ahead = (2 * cluster.jumped.get()).min(Duration::from_secs(61));
+                let runs_from = match ledgers[0].reads {
+                    Reads::Local(since) if !ahead.is_zero() => since + ahead,
+                    _ => Duration::ZERO,
+                };
+                lock::check_expiry(self, client, runs_from).await?;
+                queue.check_end(self, client).await
+            }
+        }
+    }
+}
+
+/// Runs one client until the run is over. It changes its node and its database now and then.
+pub async fn client(cluster: &'static Cluster) {
+    let asks_sentinels = cluster.plan.has_sentinels && percent(25);
+    let patience = one_of([BOUND, BOUND, Duration::from_secs(8), Duration::from_millis(300)]);
+    let thinks = one_of([100, 600, 600, 1_500]);
+    while !cluster.is_over.get() {
+        sleep(chance::millis(20..200)).await;
+        let mut node = chance::pick(cluster.members());
+        if let Some(sentinel) = node.filter(|_| asks_sentinels) {
+            node = client::master(cluster, sentinel).await;
+        }
+        let Some(node) = node else { continue };
+        let Ok(mut client) = Client::connect(cluster, node).await else { continue };
+        client.patience = patience;
+        for _ in 0..one_of([1, 1, 3]) {
+            visit_a_database(cluster, &mut client, thinks).await;
+        }
+    }
+}
+
+/// Sends some requests, with pauses of up to `thinks` milliseconds.
+async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks: u64) {
+    // The preferred database and the newest get more clients.
+    let mut databases = cluster.live_databases();
+    let preferred = databases[usize::from(cluster.plan.prefers_merging)];
+    databases.extend([preferred, preferred, databases[databases.len() - 1]]);
+    let database = chance::pick(databases).expect("the first databases stay");
+    if !client.is_open() || client.select(&database.selector).await.is_err() {
+        return;
+    }
+    for _ in 0..chance::within(1..20) {
+        if cluster.is_over.get() || database.has_ended.get() || !client.is_open() {
+            break;
+        }
+        database.step(cluster, client).await;
+        cluster.pause(chance::millis(0..thinks)).await;
+        // An idle connection is used again when its node has long been cut off, or frozen.
+        if percent(3) {
+            sleep(chance::millis(1_000..5_000)).await;
+        }
+    }
+}
+
+/// Keeps an idle connection to a node, and reads the first database at the end of each fault. The
+/// node is then furthest behind, and the busy clients are all waiting or elsewhere.
+pub async fn late_reader(cluster: &'static Cluster, node: &'static Node) {
+    let database = cluster.live_databases()[0];
+    let Content::OneOrder { ledgers, .. } = &database.content else { unreachable!("it is strict") };
+    while node.is_member.get() {
+        if let Ok(mut client) = Client::connect(cluster, node).await
+            && client.select(&database.selector).await.is_ok()
+        {
+            while client.is_open() {
+                cluster.mending.notified().await;
+                let _ = ledgers[0].read_length(database, &mut client).await;
+            }
+        }
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+/// Writes large values to the first database, so that the log is compacted again and again.
+pub async fn ballast(cluster: &'static Cluster) {
+    while !cluster.is_over.get() {
+        sleep(chance::millis(200..1_000)).await;
+        let Some(node) = chance::pick(cluster.members()) else { continue };
+        let Ok(mut client) = Client::connect(cluster, node).await else { continue };
+        let value = "x".repeat(chance::within(100_000..1_000_000) as usize);
+        if client.select(1).await.is_ok() {
+            let _ = client.last_of(Batch::of(["SET", "ballast", &value])).await;
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! A few seeds, and the proof that a seed decides everything.
+
+use std::process::Command;
+
+/// Short runs of three nodes: cuts, power cuts, freezes and changes of tables.
+const SEEDS: [u64; 2] = [14, 163];
+
+/// Plays a seed, which must pass, and returns the digest of all its bytes.
+fn digest(seed: u64) -> String {
+    let run = Command::new(env!("CARGO_BIN_EXE_tombolo-nodesim"))
+        .args(["--first", &seed.to_string(), "--seeds", "1"])
+        .output()
+        .unwrap();
+    let said = String::from_utf8(run.stdout).unwrap();
+    assert!(run.status.success() && !said.contains("known failure"), "{said}");
+    let digest = said.lines().find_map(|line| line.strip_prefix("digest of all bytes: "));
+    digest.unwrap().to_owned()
+}
+
+#[test]
+fn the_same_seed_gives_the_same_bytes_on_every_socket_and_disk() {
+    let digests = SEEDS.map(|seed| [digest(seed), digest(seed)]);
+    for (seed, [first, second]) in SEEDS.iter().zip(&digests) {
+        assert_eq!(first, second, "seed {seed}");
+    }
+    assert_ne!(digests[0], digests[1]);
+}

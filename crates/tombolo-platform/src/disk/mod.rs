@@ -1,0 +1,128 @@
+//! Files that survive a power cut. Every file that Tombolo saves ends in [`NewFile::keep`].
+//!
+//! Each function blocks, and fails with the error of the file system.
+
+mod drive;
+#[cfg(test)]
+mod tests;
+
+pub use crate::files::{Disk, File, Kind};
+pub use drive::{Drive, Operation};
+
+use crate::{current, random};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Returns the file system of the current platform.
+pub fn disk() -> Arc<dyn Disk> {
+    current().disk()
+}
+
+/// Returns true if there is anything at `path`.
+pub fn exists(path: &Path) -> bool {
+    disk().kind(path).is_some()
+}
+
+/// Reads a whole file.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    disk().open(path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a whole file of UTF-8.
+pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
+    io::read_to_string(disk().open(path.as_ref())?)
+}
+
+/// A file that is being written under a temporary name. Only its owner can read it.
+///
+/// Dropping it before [`NewFile::keep`] removes it, and leaves the previous file as it was.
+pub struct NewFile {
+    disk: Arc<dyn Disk>,
+    file: Box<dyn File>,
+    temporary: PathBuf,
+    path: PathBuf,
+    is_renamed: bool,
+}
+
+impl NewFile {
+    /// Begins a file that is to replace `path`, or the file that a link there leads to.
+    ///
+    /// The temporary name is `PATH-RANDOM.tmp`, so that two writers of one path each save a whole
+    /// file. A path that is no regular file, such as `/dev/null`, is refused.
+    pub fn create(path: &Path) -> io::Result<NewFile> {
+        if let Some(Kind::Directory | Kind::Other) = disk().kind(path) {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        let path = disk().follow_links(path);
+        let mut temporary = path.clone().into_os_string();
+        temporary.push(format!("-{:x}.tmp", random()));
+        NewFile::create_as(temporary.into(), path)
+    }
+
+    /// Begins a file under the name `temporary`, which no other writer may use meanwhile. Both
+    /// names must be in one directory.
+    pub fn create_as(temporary: PathBuf, path: PathBuf) -> io::Result<NewFile> {
+        assert_eq!(temporary.parent(), path.parent(), "only one directory is flushed");
+        let disk = disk();
+        Ok(NewFile { file: disk.create(&temporary)?, disk, temporary, path, is_renamed: false })
+    }
+
+    /// The file, open for writing and reading.
+    pub fn file(&mut self) -> &mut dyn File {
+        &mut *self.file
+    }
+
+    /// Opens the file a second time, for a handle that outlasts [`NewFile::keep`].
+    pub fn reopen(&self) -> io::Result<Box<dyn File>> {
+        self.disk.open_to_write(&self.temporary)
+    }
+
+    /// Gives the file its name, and returns when both are on the disk. After an error, or a power
+    /// cut during the call, the name has either the whole file or the previous one.
+    pub fn keep(mut self) -> io::Result<()> {
+        // The content comes first, or a power cut could leave an empty file under the name.
+        self.file.sync()?;
+        self.disk.rename(&self.temporary, &self.path)?;
+        self.is_renamed = true;
+        flush_name(&*self.disk, &self.path)
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            // Half a file is useless, and would keep its space on a disk that may be full.
+            let _ = self.disk.remove_file(&self.temporary);
+        }
+    }
+}
+
+/// Saves `bytes` as a [`NewFile`].
+pub fn save(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut new = NewFile::create(path)?;
+    new.file().write_all(bytes)?;
+    new.keep()
+}
+
+/// Creates a directory and those above it, as far as they are missing, with the Unix permissions
+/// `mode`. Returns when they are on the disk: a power cut would otherwise take their files too.
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    let disk = disk();
+    let path = std::path::absolute(path)?;
+    let is_missing = |dir: &&Path| disk.kind(dir) != Some(Kind::Directory);
+    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    missing.into_iter().rev().try_for_each(|dir| {
+        disk.create_dir(dir, mode)?;
+        flush_name(&*disk, dir)
+    })
+}
+
+/// Flushes the directory that has the name `path`.
+fn flush_name(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+    // The parent of a bare name is empty, and cannot be opened.
+    let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    disk.sync_dir(parent.unwrap_or(Path::new(".")))
+}

@@ -1,0 +1,6 @@
+//! Random messages, and random bytes.
+
+mod decoders;
+mod garbage;
+mod round_trip;
+mod strategies;

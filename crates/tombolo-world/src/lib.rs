@@ -1,0 +1,119 @@
+//! Machines, processes, disks and a network, on turmoil. Nothing here knows a node.
+//!
+//! The simulator of whole nodes [`run`]s many machines. A [`simulated!`] test has one.
+
+pub mod chance;
+pub mod disk;
+pub mod machine;
+pub mod network;
+pub mod process;
+mod socket;
+pub mod testing;
+mod thread;
+
+pub use macro_rules_attribute::apply;
+
+use machine::{Machine, Program};
+use parking_lot::Mutex;
+use process::Process;
+use std::fmt::Debug;
+use std::hash::Hash;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use xxhash_rust::xxh3::Xxh3Default;
+
+/// Milliseconds since the beginning of the run, as of the last step.
+static NOW: AtomicU64 = AtomicU64::new(0);
+
+static ORDERS: Mutex<Vec<(Order, oneshot::Sender<()>)>> = Mutex::new(Vec::new());
+
+static TRACE: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
+
+/// A task that stays on its thread.
+pub type Local = Pin<Box<dyn Future<Output = ()>>>;
+
+/// A change that turmoil allows only between two steps.
+enum Order {
+    Add(&'static Machine),
+    /// Drops all tasks of the machine, and starts its kernel again.
+    Boot(&'static Machine, Option<(&'static Process, Program)>),
+    Halt(&'static Machine),
+    /// Sets the longest delay between two machines.
+    Delay(&'static Machine, &'static Machine, Duration),
+}
+
+/// Gives an order. It is carried out after this step, even if the result is dropped.
+fn order(order: Order) -> impl Future<Output = ()> {
+    let (sender, done) = oneshot::channel();
+    ORDERS.lock().push((order, sender));
+    async { _ = done.await }
+}
+
+/// Returns the time since the beginning of the run.
+pub fn now() -> Duration {
+    Duration::from_millis(NOW.load(Relaxed))
+}
+
+/// Adds bytes that go to a socket or a disk to the digest of the run.
+fn trace(place: impl Hash + Debug, bytes: &[u8]) {
+    tracing::trace!(target: "bytes", "{place:?} {}", bytes.escape_ascii());
+    (NOW.load(Relaxed), place, bytes).hash(&mut *TRACE.lock());
+}
+
+/// Returns a hash of all bytes that were sent or written, with their times and places.
+pub fn digest() -> u64 {
+    TRACE.lock().digest()
+}
+
+/// Runs `director` on a machine that never fails, until it returns. `tick` is the length of a step,
+/// and `delay` the longest time that a packet takes. [`chance`] must have its seed. A process can
+/// have one run at a time.
+pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Process) -> Local) {
+    NOW.store(0, Relaxed);
+    network::clear();
+    socket::clear();
+    let outside = Process::new(Machine::new("client", 250, Duration::ZERO));
+    // Tasks that belong to no other process are those of the director.
+    tombolo_platform::enter(outside, || step_through(tick, delay, outside, director(outside)));
+}
+
+fn step_through(tick: Duration, delay: Duration, outside: &'static Process, director: Local) {
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(chance::any())
+        .simulation_duration(Duration::MAX)
+        .tick_duration(tick)
+        .max_message_latency(delay)
+        .enable_random_order()
+        .ephemeral_ports(30_000..=u16::MAX)
+        // Turmoil counts segments. The sockets count bytes instead.
+        .tcp_capacity(1 << 24)
+        .build();
+    sim.client(outside.machine.ip, async move {
+        outside.boot();
+        network::set_power(outside.machine.ip, true);
+        tokio::task::spawn_local(machine::tend(outside));
+        director.await;
+        Ok(())
+    });
+    while !sim.step().expect("no host fails") {
+        NOW.store(sim.elapsed().as_millis() as u64, Relaxed);
+        let orders = std::mem::take(&mut *ORDERS.lock());
+        for (order, _done) in orders {
+            match order {
+                Order::Add(machine) => sim.host(machine.ip, move || machine.kernel()),
+                Order::Boot(machine, next) => {
+                    *machine.next.lock() = next;
+                    sim.bounce(machine.ip);
+                }
+                Order::Halt(machine) => sim.crash(machine.ip),
+                Order::Delay(one, other, most) => {
+                    sim.set_link_max_message_latency(one.ip, other.ip, most);
+                }
+            }
+        }
+    }
+    // The nodes are still running, and only their own hosts could drop them.
+    std::mem::forget(sim);
+}

@@ -1,0 +1,247 @@
+//! One process: the platform that a node runs on.
+
+use crate::chance;
+use crate::machine::Machine;
+use crate::socket::{self, Sockets};
+use crate::thread::{self, Thread};
+use parking_lot::Mutex;
+use std::cell::Cell;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tombolo_platform::disk::Disk;
+use tombolo_platform::net::{Listener, Stream};
+use tombolo_platform::{Boxed, Output, Platform, Work};
+use tombolo_store::allocated_records;
+
+thread_local! {
+    static RUNNING: Cell<Option<&'static Process>> = const { Cell::new(None) };
+}
+
+/// A process on a machine. It is never freed, so that oracles can ask what became of it.
+pub struct Process {
+    /// The machine that it runs on.
+    pub machine: &'static Machine,
+    /// The open connections.
+    pub sockets: Sockets,
+    /// Delivers SIGTERM.
+    pub terminate: Notify,
+    booted: OnceLock<Booted>,
+    correction: AtomicI64,
+    has_ended: AtomicBool,
+    /// The tasks that wait for the thaw, while the process is frozen.
+    frozen: Mutex<Option<Vec<Waker>>>,
+    /// Number of times that it was frozen or thawed.
+    freezes: AtomicUsize,
+    tasks: AtomicUsize,
+    /// Bytes of the records of this process; while it runs, those of all others instead.
+    records: AtomicUsize,
+}
+
+struct Booted {
+    runtime: Handle,
+    at: Instant,
+    wall: Duration,
+    disk: Arc<dyn Disk>,
+}
+
+impl Process {
+    pub(crate) fn new(machine: &'static Machine) -> &'static Process {
+        Box::leak(Box::new(Process {
+            machine,
+            sockets: Sockets::default(),
+            terminate: Notify::new(),
+            booted: OnceLock::new(),
+            correction: 0.into(),
+            has_ended: false.into(),
+            frozen: Mutex::new(None),
+            freezes: 0.into(),
+            tasks: 0.into(),
+            records: 0.into(),
+        }))
+    }
+
+    /// Returns the process whose code is running.
+    pub fn running() -> Option<&'static Process> {
+        RUNNING.get()
+    }
+
+    /// Gives the process the current runtime, and the disk of its machine.
+    pub(crate) fn boot(&'static self) {
+        self.booted.get_or_init(|| Booted {
+            runtime: Handle::current(),
+            at: Instant::now(),
+            wall: self.machine.wall(),
+            disk: self.machine.disk.mount(self),
+        });
+    }
+
+    fn booted(&self) -> &Booted {
+        self.booted.get().expect("only a process that has booted runs")
+    }
+
+    /// Ends the process at once. Nothing that it still does reaches a socket or a disk.
+    pub(crate) fn end(&self) {
+        self.has_ended.store(true, Relaxed);
+    }
+
+    /// Returns true after an exit, a kill or a power cut.
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(Relaxed)
+    }
+
+    /// Stops all tasks and threads, as SIGSTOP does. The kernel goes on.
+    pub fn freeze(&self) {
+        self.freezes.fetch_add(1, Relaxed);
+        self.frozen.lock().get_or_insert_default();
+    }
+
+    /// Lets the tasks and threads go on, in a random order.
+    pub fn thaw(&self) {
+        self.freezes.fetch_add(1, Relaxed);
+        let mut waiting = self.frozen.lock().take().unwrap_or_default();
+        waiting.sort_by_cached_key(|_| chance::any());
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns a value that is the same at two times only if the process has run all along.
+    pub fn stretch(&self) -> Option<usize> {
+        (!self.has_ended() && self.frozen.lock().is_none()).then(|| self.freezes.load(Relaxed))
+    }
+
+    /// Returns the number of tasks and threads.
+    pub fn tasks(&self) -> usize {
+        self.tasks.load(Relaxed)
+    }
+
+    fn run<R>(&'static self, step: impl FnOnce() -> R) -> R {
+        if RUNNING.replace(Some(self)).is_some() {
+            return step();
+        }
+        // One heap has the records of all processes. This turns the own part into the rest of it,
+        // and back again.
+        let switch = || self.records.store(self.own_records(allocated_records()), Relaxed);
+        switch();
+        let result = tombolo_platform::enter(self, step);
+        switch();
+        RUNNING.set(None);
+        result
+    }
+}
+
+impl Platform for Process {
+    fn wall(&self) -> SystemTime {
+        UNIX_EPOCH + self.machine.wall()
+    }
+
+    fn steady(&self) -> Duration {
+        self.booted().wall + self.booted().at.elapsed()
+    }
+
+    fn correction(&self) -> &AtomicI64 {
+        &self.correction
+    }
+
+    fn random(&self) -> u64 {
+        chance::any()
+    }
+
+    fn adopt(&'static self, task: Boxed<Output>) -> Boxed<Output> {
+        self.tasks.fetch_add(1, Relaxed);
+        Box::pin(Task { process: self, future: Some(task) })
+    }
+
+    fn blocking(&'static self, runtime: &Handle, work: Work) -> JoinHandle<Output> {
+        runtime.spawn(self.adopt(Box::pin(async {
+            dawdle().await;
+            let output = Thread::new(work).await;
+            dawdle().await;
+            output
+        })))
+    }
+
+    fn thread(&'static self, _: &str, work: Work) -> io::Result<()> {
+        self.blocking(&self.booted().runtime, work);
+        Ok(())
+    }
+
+    fn runtime(&'static self, _: &str, _: Boxed<()>) -> io::Result<Handle> {
+        Ok(self.booted().runtime.clone())
+    }
+
+    fn block_on(&self, future: Pin<&mut dyn Future<Output = ()>>, limit: Option<Duration>) {
+        thread::block_on(future, limit);
+    }
+
+    fn timers(&self) -> io::Result<&Handle> {
+        Ok(&self.booted().runtime)
+    }
+
+    fn listen(&'static self, address: SocketAddr) -> io::Result<Listener> {
+        socket::listen(self, address)
+    }
+
+    fn connect(&'static self, address: SocketAddr) -> Boxed<io::Result<Stream>> {
+        Box::pin(socket::connect(self, address))
+    }
+
+    fn resolve(&self, name: &str) -> Boxed<io::Result<Vec<SocketAddr>>> {
+        let address = name.parse().map_err(|_| io::Error::other("the name is not known"));
+        Box::pin(async { Ok(vec![address?]) })
+    }
+
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::clone(&self.booted().disk)
+    }
+
+    fn own_records(&self, allocated: usize) -> usize {
+        allocated.wrapping_sub(self.records.load(Relaxed))
+    }
+}
+
+/// Takes the time in which the system gets round to a thread.
+async fn dawdle() {
+    match chance::within(0..10) {
+        0..5 => {}
+        5..9 => tokio::task::yield_now().await,
+        _ => tokio::time::sleep(chance::millis(1..20)).await,
+    }
+}
+
+/// A task that runs only while its process does.
+struct Task {
+    process: &'static Process,
+    future: Option<Boxed<Output>>,
+}
+
+impl Future for Task {
+    type Output = Output;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Output> {
+        let process = self.process;
+        if process.has_ended() {
+            return Poll::Pending;
+        }
+        if let Some(waiting) = &mut *process.frozen.lock() {
+            waiting.push(context.waker().clone());
+            return Poll::Pending;
+        }
+        let future = self.future.as_mut().expect("only the drop takes it");
+        process.run(|| future.as_mut().poll(context))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.process.tasks.fetch_sub(1, Relaxed);
+        self.process.run(|| self.future = None);
+    }
+}

@@ -1,0 +1,119 @@
+//! Steps of the node machine: events and commands go in, and their effects reach the parts.
+
+use crate::clock::{self, steady};
+use crate::engine::parts::links::sending::Unflushed;
+use crate::engine::parts::tables::registry::Host;
+use crate::engine::{Engine, trace};
+use crate::shared::SharedTable;
+use crate::swim::{Swim, SwimError};
+use std::sync::Arc;
+use tombolo_core::{Declaration, DeclareError, Effect, Event, Millis, Node};
+
+impl Engine {
+    /// Hands an event to the node machine, and carries out the effects in their order.
+    pub(crate) fn handle(self: &Arc<Self>, event: Event) {
+        let mut node = self.driver.lock_to_handle(&self.tables, &event);
+        self.handle_in(&mut node, event);
+    }
+
+    /// Handles an event with the node machine that the caller has locked.
+    pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<Host>, event: Event) {
+        trace::event(&event);
+        let effects = node.handle(steady(), event);
+        clock::follow(node.clock());
+        self.carry_out(node, effects);
+    }
+
+    /// Declares a table, and returns its first fragment.
+    pub(crate) fn create(
+        self: &Arc<Self>,
+        name: &str,
+        declaration: Declaration,
+    ) -> Result<Arc<SharedTable>, DeclareError> {
+        // The node machine may wait for a large transaction, and most tables are open already.
+        let is_same = |table: &Arc<SharedTable>| *table.declaration() == declaration;
+        if let Some(table) = self.tables.named(name).filter(is_same) {
+            return Ok(table);
+        }
+        let mut node = self.driver.lock();
+        let (id, effects) = node.create(steady(), name, declaration)?;
+        self.carry_out(&node, effects);
+        Ok(self.table(id).expect("it was made above"))
+    }
+
+    /// Runs a command on the node machine, and carries out the effects.
+    pub(crate) fn command<E>(
+        self: &Arc<Self>,
+        ask: impl FnOnce(&mut Node<Host>, Millis) -> Result<Vec<Effect>, E>,
+    ) -> Result<(), E> {
+        let mut node = self.driver.lock();
+        let effects = ask(&mut node, steady())?;
+        self.carry_out(&node, effects);
+        Ok(())
+    }
+
+    /// Carries out effects of `node`, which stays locked, so that the effects of two events do not
+    /// mix.
+    pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<Host>, effects: Vec<Effect>) {
+        let mut unflushed = Unflushed::default();
+        for effect in effects {
+            trace::effect(&effect);
+            match effect {
+                Effect::Send { to, message } => {
+                    self.links.send(&self.tables, to, &message, &mut unflushed)
+                }
+                Effect::Attach { table, to } => {
+                    if let (Some(table), Some(link)) = (self.table(table), self.mesh().link(to)) {
+                        table.attach(&link);
+                        unflushed.note_data();
+                    }
+                }
+                Effect::Dial { address } => self.admission.dial(address),
+                Effect::Writable { table } => {
+                    if let Some(table) = self.table(table) {
+                        table.open();
+                        if table.fragment() == 0 {
+                            tracing::info!(table = table.name(), "the table accepts writes");
+                        }
+                    }
+                }
+                Effect::Adopt { table, declaration, epochs } => {
+                    if let Some(table) = self.table(table) {
+                        table.adopt(&declaration, epochs);
+                    }
+                }
+                Effect::Judge { table, rank } => {
+                    self.tables.judge(&self.life, &self.callbacks, table, rank)
+                }
+                Effect::Override { table, exclusive } => {
+                    if let Some(table) = self.table(table) {
+                        table.write(|writer| writer.override_writes(&exclusive));
+                        unflushed.note_data();
+                    }
+                }
+                Effect::Serve { table, to, request } => self.serve(table, to, request),
+                Effect::Answered { id, reply, asked } => {
+                    self.sequencer.callers().answer(id, reply, asked)
+                }
+                Effect::Notice(notice) => self.notice(node, notice),
+            }
+        }
+        self.links.flush(unflushed);
+        self.driver.wake_tasks(node);
+    }
+
+    /// Tells the peers that this node is leaving.
+    pub(crate) fn say_goodbye(self: &Arc<Self>) {
+        let mut node = self.driver.lock();
+        let effects = node.leave();
+        self.carry_out(&node, effects);
+    }
+
+    /// Runs a step of the membership protocol, and tells the node machine its news.
+    pub(crate) fn with_swim(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut Swim) -> Result<(), SwimError>,
+    ) {
+        self.membership.step(&self.links, |event| self.handle(event), step);
+    }
+}

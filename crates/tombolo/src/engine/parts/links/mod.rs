@@ -1,0 +1,168 @@
+//! The links that are up, and the traffic on them.
+
+pub(in crate::engine) mod sending;
+
+use crate::engine::parts::life::Life;
+use crate::engine::parts::tables::Tables;
+use crate::mesh::Mesh;
+use crate::mesh::link::Link;
+use crate::mesh::throttle::Throttle;
+use crate::shared::Common;
+use crate::swim::detector::Detector;
+use crate::topics::Topics;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tombolo_core::Incarnation;
+use tombolo_status::Latencies;
+
+/// Maximum number of refused tables that the status lists for each peer.
+const KEPT_TABLES: usize = 32;
+
+/// Time after which a link is given up whose data lane has bytes to send and writes none. The
+/// control lane may still work: a firewall may have dropped the state of one connection only.
+const STALL: Duration = Duration::from_secs(10);
+
+type Receive = dyn Fn(&Link, &[u8]) -> bool + Send + Sync;
+
+/// Every link that is up.
+pub(crate) struct Links {
+    mesh: Arc<Mesh>,
+    /// Publish/subscribe state of this node and its peers.
+    topics: Arc<Topics>,
+    /// Intervals and timeouts of the failure detector.
+    detector: Detector,
+    /// Limit on the bandwidth of syncs, if there is one.
+    throttle: Option<Throttle>,
+    /// Latencies from the arrival of remote writes until they are applied to the tables.
+    applied: Latencies,
+    /// The tables of linked peers that cannot be created here, by peer.
+    refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
+    /// The receiver of the messages about strict tables. It returns false for a malformed one.
+    strict: OnceLock<Box<Receive>>,
+}
+
+impl Links {
+    pub(in crate::engine) fn new(
+        me: Incarnation,
+        common: &Common,
+        detector: Detector,
+        throttle: Option<Throttle>,
+    ) -> Links {
+        assert!(detector.is_sound(), "the builder has checked the detector");
+        Links {
+            mesh: Arc::clone(&common.mesh),
+            topics: Arc::new(Topics::new(me.0, &common.mesh, &common.memory)),
+            detector,
+            throttle,
+            applied: Latencies::default(),
+            refused_tables: Mutex::default(),
+            strict: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn mesh(&self) -> &Arc<Mesh> {
+        &self.mesh
+    }
+
+    pub(crate) fn topics(&self) -> &Arc<Topics> {
+        &self.topics
+    }
+
+    pub(crate) fn detector(&self) -> &Detector {
+        &self.detector
+    }
+
+    /// Sets the receiver of the messages about strict tables.
+    pub(crate) fn set_strict(&self, receive: Box<Receive>) {
+        assert!(self.strict.set(receive).is_ok(), "a node starts once");
+    }
+
+    /// Passes on a message about strict tables. Returns false if it is malformed.
+    pub(in crate::engine) fn receive_strict(&self, link: &Link, message: &[u8]) -> bool {
+        self.strict.get().is_none_or(|receive| receive(link, message))
+    }
+
+    pub(crate) fn applied(&self) -> &Latencies {
+        &self.applied
+    }
+
+    /// Returns the name of a peer, or the empty one if it is not linked.
+    pub(crate) fn name_of(&self, peer: Incarnation) -> String {
+        self.mesh.link(peer).map(|link| link.peer.name.clone()).unwrap_or_default()
+    }
+
+    /// Adds a link. The caller has the exclusive right to do so.
+    pub(in crate::engine) fn add(&self, link: &Arc<Link>) {
+        assert!(self.mesh.link(link.incarnation).is_none(), "a process has one link at a time");
+        self.mesh.add(Arc::clone(link));
+    }
+
+    /// Removes a link and closes it. The caller has the exclusive right to do so.
+    pub(in crate::engine) fn remove(&self, link: &Arc<Link>) {
+        assert!(self.mesh.has(link), "a link ends once");
+        self.refused_tables.lock().remove(&link.peer.name);
+        self.mesh.remove(link);
+        link.closed.cancel();
+        // Dropping the link would not close its sockets: a table that is still read after the node
+        // has ended holds its links.
+        link.shut();
+        self.topics.unlinked(link);
+    }
+
+    /// Returns the reason to give up a link on which nothing arrives, or whose peer takes no bytes.
+    pub(in crate::engine) fn failure_of(&self, link: &Link) -> Option<String> {
+        let detector = &self.detector;
+        // In a large cluster at rest, a healthy peer is silent until its turn comes.
+        let silent = link.silent_millis();
+        if Duration::from_millis(silent) >= detector.silence_timeout
+            && Duration::from_millis(link.overdue_millis()) >= detector.answer_timeout()
+        {
+            return Some(format!("nothing was heard for {silent} ms"));
+        }
+        let stalled = link.data.stalled();
+        if link.excuse.holds() {
+            return None;
+        }
+        if link.data_silence() >= STALL + detector.silence_timeout
+            && Duration::from_millis(link.unanswered_millis()) >= STALL
+        {
+            return Some("the data lane brings nothing that can be read".to_owned());
+        }
+        (stalled >= STALL).then(|| "the data lane takes nothing".to_owned())
+    }
+
+    /// Notes that the messages of a link are late, because one of its nodes is busy.
+    pub(in crate::engine) fn excuse(&self, link: &Link) {
+        self.mesh.excuse(link, self.detector.silence_timeout);
+    }
+
+    /// Tells the subscribers that a process has ended, and publishes no more.
+    pub(in crate::engine) fn end_source(&self, life: &Life, process: Incarnation, left: bool) {
+        let may_have_lost = !(left && self.topics.reaches(process.0));
+        let topics = Arc::clone(&self.topics);
+        // The caller has locked the node, and a subscriber's waker may run code of the program.
+        life.runtime().spawn(async move { topics.end_source(process.0, may_have_lost) });
+    }
+
+    /// Measures the memory of the node, with the bytes that wait in queues.
+    pub(in crate::engine) fn measure_memory(&self, tables: &Tables) {
+        let links = self.mesh.links();
+        let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
+        tables.memory().look(queued as usize + self.topics.waiting());
+    }
+
+    /// Keeps the name of a peer's table that cannot be created here, for the status. Returns true
+    /// if the name is new and the list had room for it.
+    pub(in crate::engine) fn refuse_table(&self, peer: &str, table: &str) -> bool {
+        let mut refused = self.refused_tables.lock();
+        let tables = refused.entry(peer.to_owned()).or_default();
+        tables.len() < KEPT_TABLES && tables.insert(table.to_owned())
+    }
+
+    /// Returns the tables of linked peers that cannot be created here, by peer.
+    pub(crate) fn refused_tables(&self) -> BTreeMap<String, BTreeSet<String>> {
+        self.refused_tables.lock().clone()
+    }
+}

@@ -1,0 +1,125 @@
+//! Sending on the links: messages of the node machine, pieces of syncs, dumps and relayed ops.
+
+use super::Links;
+use crate::engine::parts::tables::Tables;
+use crate::mesh::link::Link;
+use crate::mesh::packets::Packet;
+use crate::mesh::throttle::Throttle;
+use crate::shared::SharedTable;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+use tombolo_core::{Incarnation, Message};
+
+/// Interval at which the queue to a peer is checked while it has no room for a part.
+const NO_ROOM: Duration = Duration::from_millis(5);
+
+/// The flushes that are due after one step of the node machine.
+#[derive(Default)]
+pub(in crate::engine) struct Unflushed {
+    data: bool,
+    control: bool,
+    /// Links with a message that measures a clock.
+    timed: Vec<Arc<Link>>,
+}
+
+impl Unflushed {
+    /// Notes that a table has queued something.
+    pub(in crate::engine) fn note_data(&mut self) {
+        self.data = true;
+    }
+}
+
+impl Links {
+    /// Queues a message of the node machine, if the peer is linked.
+    pub(in crate::engine) fn send(
+        &self,
+        tables: &Tables,
+        to: Incarnation,
+        message: &Message,
+        unflushed: &mut Unflushed,
+    ) {
+        let Some(link) = self.mesh.link(to) else { return };
+        link.send(message);
+        unflushed.control |= link.control.waiting() > 0;
+        if let Message::AskClock { .. } | Message::Clock { .. } = message {
+            link.say_memory(tables.memory().used(), tables.memory().limit());
+            unflushed.timed.push(link);
+        } else {
+            unflushed.data |= link.data.waiting() > 0;
+        }
+    }
+
+    /// Flushes at the end of a step, so that all control messages to a peer share a packet.
+    pub(in crate::engine) fn flush(&self, unflushed: Unflushed) {
+        if unflushed.control {
+            self.mesh.flush_control();
+        }
+        // Flush clock messages at once, because a scheduled flush would distort the measurement.
+        unflushed.timed.iter().for_each(|link| self.mesh.flush_data(link));
+        if unflushed.data {
+            self.mesh.schedule_flush();
+        }
+    }
+
+    /// Returns true if a link takes another piece of a sync now.
+    pub(in crate::engine) fn make_room_for_piece(&self, link: &Link) -> bool {
+        // The queue may only be full because no flush has come yet.
+        if !link.data.has_room() {
+            self.mesh.flush_data(link);
+            if !link.data.has_room() {
+                return false;
+            }
+        }
+        // More pieces would fill the sockets, and delay the ops behind them.
+        link.in_flight.have_room()
+    }
+
+    /// Queues a piece of a sync, and counts it against the limit on the bandwidth.
+    pub(in crate::engine) fn send_piece(&self, link: &Link, piece: &Message) {
+        let sent = link.send_piece(piece);
+        if let Some(throttle) = &self.throttle {
+            throttle.spend(sent);
+        }
+    }
+
+    /// Returns the pause before the next piece of a sync, if the bandwidth is used up.
+    pub(in crate::engine) fn pause_of_syncs(&self) -> Option<Duration> {
+        self.throttle.as_ref().and_then(Throttle::wait)
+    }
+
+    /// Passes ops that came from a peer on to the nodes that follow their origin through this one.
+    pub(in crate::engine) fn pass_on(
+        &self,
+        table: &SharedTable,
+        (origin, from): (Incarnation, Incarnation),
+        frames: &[&[u8]],
+    ) {
+        let children = table.peek(|machine| machine.relays(origin, from).to_vec());
+        if children.is_empty() {
+            return;
+        }
+        let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
+        for link in children.into_iter().filter_map(|child| self.mesh.link(child)) {
+            link.data.push_ops(&packet, frames.len() as u64);
+        }
+        self.mesh.schedule_flush();
+    }
+
+    /// Answers the peer's requests for dumps for as long as the link is up.
+    pub(in crate::engine) async fn answer_dumps(&self, tables: &Tables, link: &Link) {
+        loop {
+            link.dumps.wanted().await;
+            // Only messages are counted here. The queue of ops may never be empty while others
+            // write, and a part goes ahead of them anyway.
+            while !link.data.has_room_for_messages() {
+                tokio::time::sleep(NO_ROOM).await;
+            }
+            if let Some(ask) = link.dumps.take_wanted() {
+                let part = tables.dump(ask);
+                link.data.push_message(|out| tombolo_wire::encode_dump_part(out, &part));
+                self.mesh.flush_data(link);
+            }
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Rolling upgrades: the releases of the members, and the level of the cluster.
+//!
+//! The level is the version of the protocol that a node writes. It only grows: by the operator's
+//! call on one node, and from there over the links. A node reads every version of its release at
+//! all times, so the nodes need not change over at the same moment.
+
+use crate::engine::parts::driver::Driver;
+use crate::engine::parts::links::Links;
+use crate::mesh::handshake::Local;
+use crate::mesh::link::Link;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
+use std::sync::atomic::Ordering::{Acquire, Release as Publish};
+use tombolo_core::{Incarnation, JoinState};
+use tombolo_platform::disk;
+use tombolo_wire::hello::{OLDEST_PROTOCOL, PROTOCOL};
+use tombolo_wire::{Release, Releases};
+
+/// Name of this release.
+pub(crate) const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+/// Name of the file in the data directory that has the level, as a decimal number.
+pub(crate) const FILE: &str = "level";
+
+/// State of a node for upgrades.
+pub(crate) struct Upgrade {
+    me: Incarnation,
+    /// The level, which the handshakes read too.
+    level: Arc<AtomicU16>,
+    /// Releases of the other members. A process never changes its release.
+    heard: Mutex<BTreeMap<Incarnation, Release>>,
+    /// The data directory. The lock is held while the level is raised.
+    dir: Mutex<Option<PathBuf>>,
+}
+
+/// Reads the level from its file. A new node has none, and begins at the lowest level of its
+/// release: a higher one would spread, and lock out the nodes of the release before.
+pub(crate) fn read_level(file: &Path) -> Result<u16, String> {
+    if !disk::exists(file) {
+        return Ok(OLDEST_PROTOCOL);
+    }
+    let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
+    let Ok(level) = String::from_utf8_lossy(&text).trim().parse() else {
+        return Err("it holds no number. Copy it from another node".to_owned());
+    };
+    let remedy = match level {
+        OLDEST_PROTOCOL..=PROTOCOL => return Ok(level),
+        ..OLDEST_PROTOCOL => "Start the release before, and run `tombolo upgrade finish` first",
+        _ => "The upgrade to a newer release was finished, so start that release",
+    };
+    Err(format!(
+        "the cluster is at protocol level {level}, and Tombolo {RELEASE} speaks {OLDEST_PROTOCOL} \
+         to {PROTOCOL}. {remedy}"
+    ))
+}
+
+/// Writes the level, so that a power cut leaves either the old or the new one.
+fn keep(dir: &Path, level: u16) -> io::Result<()> {
+    disk::save(&dir.join(FILE), format!("{level}\n").as_bytes())
+}
+
+/// Returns the level that finishes an upgrade, given the release of each member by its name.
+fn finishing_level(level: u16, members: &[(String, Option<Release>)]) -> Result<u16, String> {
+    let highest = members.iter().filter_map(|(_, release)| Some(release.as_ref()?.highest));
+    let Some(goal) = highest.max().filter(|goal| *goal > level) else { return Ok(level) };
+    let behind = members.iter().filter_map(|(name, release)| match release {
+        Some(release) if release.highest == goal => None,
+        Some(release) => Some(format!("{name} has release {}", release.name)),
+        None => Some(format!("the release of {name} is not known")),
+    });
+    let behind: Vec<String> = behind.collect();
+    if behind.is_empty() {
+        return Ok(goal);
+    }
+    Err(format!(
+        "not every member speaks protocol {goal}, so the level stays {level}: {}. Start each with \
+         the new release, or `tombolo forget` one that does not come back",
+        behind.join(", ")
+    ))
+}
+
+impl Upgrade {
+    pub(in crate::engine) fn new(local: &Local) -> Upgrade {
+        let level = Arc::clone(&local.level);
+        let known = OLDEST_PROTOCOL..=PROTOCOL;
+        assert!(known.contains(&level.load(Acquire)), "a node starts at a level that it speaks");
+        Upgrade {
+            me: local.id.incarnation(),
+            level,
+            heard: Mutex::default(),
+            dir: Mutex::default(),
+        }
+    }
+
+    /// Returns the version of the protocol that this node writes.
+    pub(crate) fn level(&self) -> u16 {
+        self.level.load(Acquire)
+    }
+
+    /// Keeps the level in the data directory from now on.
+    pub(crate) fn keep_level_in(&self, dir: PathBuf) -> io::Result<()> {
+        if !disk::exists(&dir.join(FILE)) {
+            keep(&dir, self.level())?;
+        }
+        *self.dir.lock() = Some(dir);
+        Ok(())
+    }
+
+    /// Returns the release of a member, if this node has heard of it.
+    pub(crate) fn release_of(&self, process: Incarnation) -> Option<Release> {
+        if process == self.me {
+            let name = RELEASE.to_owned();
+            return Some(Release { name, lowest: OLDEST_PROTOCOL, highest: PROTOCOL });
+        }
+        self.heard.lock().get(&process).cloned()
+    }
+
+    /// Tells a peer the level, and all releases that this node knows.
+    pub(in crate::engine) fn tell_releases(&self, link: &Link) {
+        let mut processes: Vec<_> = self.heard.lock().clone().into_iter().collect();
+        processes.extend(self.release_of(self.me).map(|release| (self.me, release)));
+        let releases = Releases { level: self.level(), processes };
+        link.control.push_message(|out| tombolo_wire::encode_releases(out, &releases));
+        link.flush_control();
+    }
+
+    /// Takes in the level and the releases that a peer has told.
+    pub(in crate::engine) fn on_releases(
+        &self,
+        driver: &Driver,
+        links: &Links,
+        link: &Link,
+        told: Releases,
+    ) {
+        let node = driver.lock();
+        let members = node.members().others().map(|known| known.member.id.incarnation());
+        let mut wanted: BTreeSet<Incarnation> = members.collect();
+        // A forgotten process that returns is linked before it is a member again.
+        wanted.extend(links.mesh().links().iter().map(|link| link.incarnation));
+        let mut heard = self.heard.lock();
+        heard.extend(told.processes);
+        heard.retain(|process, _| wanted.contains(process));
+        drop((heard, node));
+        if told.level > PROTOCOL {
+            // The next handshake is refused, and tells both sides what to do.
+            link.closed.cancel();
+        } else if let Err(error) = self.raise(links, told.level) {
+            tracing::error!("{error}");
+        }
+    }
+
+    /// See [`Admin::finish_upgrade`](crate::Admin::finish_upgrade).
+    pub(crate) fn finish(&self, driver: &Driver, links: &Links) -> Result<u16, String> {
+        let node = driver.lock();
+        if node.join_state() != JoinState::Joined {
+            return Err("this node has not joined its cluster yet: ask a node that has".to_owned());
+        }
+        let all = [node.members().me()].into_iter().chain(node.members().others());
+        let ids = all.map(|known| &known.member.id);
+        let members: Vec<_> =
+            ids.map(|id| (id.name.clone(), self.release_of(id.incarnation()))).collect();
+        drop(node);
+        let level = finishing_level(self.level(), &members)?;
+        self.raise(links, level).map(|()| level)
+    }
+
+    /// Raises the level: first on disk, then here, then on the peers.
+    fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
+        let dir = self.dir.lock();
+        if level <= self.level() {
+            return Ok(());
+        }
+        assert!(level <= PROTOCOL, "the level is raised only to one that this release speaks");
+        if let Some(dir) = &*dir {
+            keep(dir, level).map_err(|error| {
+                let dir = dir.display();
+                format!(
+                    "cannot keep level {level} in {dir}: {error}. Mend that, and run `tombolo \
+                     upgrade finish` on this node"
+                )
+            })?;
+        }
+        self.level.store(level, Publish);
+        tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
+        links.mesh().links().iter().for_each(|link| self.tell_releases(link));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn finish(level: u16, highest: &[Option<u16>]) -> Result<u16, String> {
+        let release = |highest| Release { name: format!("r{highest}"), lowest: 1, highest };
+        let members = highest.iter().zip(1..).map(|(it, n)| (format!("n{n}"), it.map(release)));
+        finishing_level(level, &members.collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn an_upgrade_is_finished_only_if_every_member_has_announced_the_new_version() {
+        assert_eq!(finish(1, &[Some(2), Some(2)]), Ok(2));
+        assert_eq!(finish(2, &[Some(2), None]), Ok(2), "there is nothing to finish");
+        let refusal = finish(1, &[Some(1), Some(2), None]).unwrap_err();
+        let behind = "stays 1: n1 has release r1, the release of n3 is not known. Start";
+        assert!(refusal.contains(behind), "{refusal}");
+    }
+}

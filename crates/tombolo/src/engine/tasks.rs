@@ -1,0 +1,223 @@
+//! Tasks that drive a node: ticks, syncs, upkeep and the watch on its memory.
+
+use crate::clock::{steady, wall};
+use crate::engine::linking::{accept, dial};
+use crate::engine::parts::tables::memory::Watch;
+use crate::engine::parts::tables::upkeep::Resting;
+use crate::engine::rounds::{self, give_way};
+use crate::engine::{Engine, Orders};
+use crate::mesh::pulse::Pulse;
+use crate::swim::detector::TICK;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::AcqRel;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::{Answer, Event};
+use tombolo_discovery::Discovery;
+use tombolo_platform::net::Listener;
+
+/// Interval of additional pings on the data lane while the program asks how old the data is.
+const FRESH: Duration = Duration::from_millis(200);
+
+/// Time without another refusal after which the node's name counts as free. The peer that refused
+/// it is gone then.
+const REFUSAL_OVER: Duration = Duration::from_secs(6);
+
+/// Time for which syncs are advanced without yielding. A step on a small table takes less time than
+/// yielding does.
+const SYNC_TURN: Duration = Duration::from_micros(100);
+
+/// Interval between the starts of two rounds of upkeep.
+const UPKEEP: Duration = Duration::from_millis(100);
+
+/// Interval at which memory usage is measured.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// The same while the node joins. A sync can then fill a small container between two usual looks.
+const LOOK_WHILE_JOINING: Duration = Duration::from_millis(10);
+
+/// Starts all tasks of a node. They end with it.
+pub(crate) fn start(
+    engine: &Arc<Engine>,
+    listener: Listener,
+    orders: Orders,
+    pulse: Pulse,
+    backends: Vec<Box<dyn Discovery>>,
+) {
+    let port = accept::Port::new(&engine.life, listener);
+    spawn(engine, |engine| accept::run(engine, port));
+    spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
+    spawn(engine, |engine| async move {
+        let report = |event| engine.handle(event);
+        engine.membership.run_timers(&engine.links, report, orders.timers).await;
+    });
+    spawn(engine, |engine| dial::run(engine, orders.addresses));
+    spawn(engine, |engine| run_ticker(engine, pulse));
+    spawn(engine, run_syncs);
+    spawn(engine, run_upkeep);
+    engine.spawn_vital(Arc::clone(engine.links.topics()).run());
+    spawn(engine, watch_memory);
+    spawn(engine, |engine| async move { engine.tables.report_uses().await });
+    spawn(engine, |engine| async move { engine.tables.compact().await });
+    let local = engine.admission.local();
+    #[cfg(feature = "tls")]
+    if let Some(certificate) = local.certificate.clone() {
+        let running = engine.life.running();
+        let mesh = Arc::clone(engine.mesh());
+        // Only a handshake checks a certificate. So the peers must link again, if they still can.
+        let relink = move || mesh.links().iter().for_each(|link| link.closed.cancel());
+        engine.spawn_vital(async move { certificate.follow(running, relink).await });
+    }
+    let told = Arc::clone(engine);
+    let report = move |event| told.handle(event);
+    engine.discovery.start(&engine.life, &engine.callbacks, local, backends, report);
+}
+
+fn spawn<F: Future<Output = ()> + Send + 'static>(
+    engine: &Arc<Engine>,
+    task: impl FnOnce(Arc<Engine>) -> F,
+) {
+    engine.spawn_vital(task(Arc::clone(engine)));
+}
+
+/// Ticks the node machine, and gives up links that are silent.
+async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
+    let rest = engine.links.detector().rest();
+    let mut last = Instant::now();
+    let mut last_fresh = last;
+    loop {
+        rounds::next(TICK, rest, busy(&engine)).await;
+        pulse.note_round();
+        let paused = last.elapsed();
+        last = Instant::now();
+        watch_links(&engine, paused);
+        if last_fresh.elapsed() >= FRESH {
+            last_fresh = last;
+            engine.membership.refresh_ages(&engine.links);
+        }
+        engine.forget_name_refusal(REFUSAL_OVER);
+        engine.membership.check_blank(&engine.driver, &engine.links);
+        // A reading from before a long wait for the lock would look like a jump of the clock.
+        engine.handle_in(&mut engine.driver.lock(), Event::Tick { wall: wall() });
+        // Writers that have waited since the last tick set their timeouts only now.
+        engine.tables.nudge_awaited();
+        engine.mesh().batching().tick();
+        engine.mesh().schedule_flush();
+    }
+}
+
+/// Waits until there is something to do in a tick.
+async fn busy(engine: &Engine) {
+    tokio::select! {
+        () = engine.tables.stirred() => {}
+        () = engine.tables.awaited() => {}
+        () = engine.driver.needs_tick() => {}
+    }
+}
+
+/// Gives up links on which nothing arrives, or whose peer takes no bytes. `paused` is the time
+/// since the last call. If it is long, this process was suspended or busy and read nothing, so it
+/// is not counted as the peers' silence.
+fn watch_links(engine: &Arc<Engine>, paused: Duration) {
+    for link in engine.mesh().links().iter() {
+        if paused > engine.links.detector().ping_interval {
+            link.discount_suspension(paused.as_millis() as u64);
+            engine.handle(Event::Arriving { from: link.incarnation });
+        }
+        if let Some(why) = engine.links.failure_of(link) {
+            engine.link_down(link, &why);
+        }
+    }
+}
+
+/// Advances the syncs under way in short steps, while the links have room for more pieces.
+async fn run_syncs(engine: Arc<Engine>) {
+    loop {
+        tokio::select! {
+            () = engine.driver.has_syncs() => {}
+            () = engine.mesh().room_noted() => {}
+        }
+        let mut turn = Instant::now();
+        while advance_syncs(&engine) {
+            match engine.links.pause_of_syncs() {
+                Some(wait) => tokio::time::sleep(wait).await,
+                None if turn.elapsed() < SYNC_TURN => continue,
+                None => give_way().await,
+            }
+            turn = Instant::now();
+        }
+    }
+}
+
+/// Does one step of the syncs for every peer. Returns false if nothing is left to do, or no link
+/// has room.
+fn advance_syncs(engine: &Arc<Engine>) -> bool {
+    let mut busy = false;
+    {
+        let mut node = engine.driver.lock();
+        // Ends of syncs to this node (step 4d of rule 4) need no room on a link.
+        if let Some(effects) = node.finish_some(steady()) {
+            engine.carry_out(&node, effects);
+            busy = true;
+        }
+    }
+    let asking = engine.driver.lock().asking_peers();
+    for link in engine.mesh().links().iter() {
+        // The queue had overflowed, and its rest has been written. Now each table tells the peer
+        // with which op it continues (rule 13).
+        if link.resumes.swap(false, AcqRel) {
+            engine.tables.all().iter().for_each(|table| table.resume(link));
+            engine.handle(Event::Resumed { peer: link.incarnation });
+            engine.mesh().flush_data(link);
+        }
+        if !asking.contains(&link.incarnation) || !engine.links.make_room_for_piece(link) {
+            continue;
+        }
+        let mut node = engine.driver.lock();
+        // Links and sync responses change together under this lock. Without the check, a piece for
+        // a peer's new link could go to the link that it replaced.
+        if !engine.mesh().has(link) {
+            continue;
+        }
+        match node.answer_some(link.incarnation) {
+            Answer::Idle => continue,
+            Answer::Walked => busy = true,
+            Answer::Send(message) => {
+                engine.links.send_piece(link, &message);
+                busy = true;
+            }
+        }
+        drop(node);
+        engine.mesh().flush_data(link);
+    }
+    busy
+}
+
+/// Drops stable tombstones and ends expired values.
+async fn run_upkeep(engine: Arc<Engine>) {
+    let rest = engine.links.detector().rest();
+    let mut resting = Resting::default();
+    loop {
+        rounds::next(UPKEEP, rest, engine.tables.unkept()).await;
+        let may_sweep = engine.driver.lock().may_sweep(steady());
+        engine.tables.keep_up(&engine.life, &mut resting, may_sweep).await;
+    }
+}
+
+/// Measures the memory, and stops a joining node that has too little.
+async fn watch_memory(engine: Arc<Engine>) {
+    let rest = engine.links.detector().rest();
+    let mut watch = Watch::default();
+    let mut is_joining = true;
+    loop {
+        let look = if is_joining { LOOK_WHILE_JOINING } else { LOOK };
+        // Measure often only while tables change, because they are what makes memory grow.
+        rounds::next(look, rest, engine.tables.unkept()).await;
+        is_joining = is_joining && !engine.driver.has_joined();
+        engine.links.measure_memory(&engine.tables);
+        let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);
+        if is_limited && is_joining {
+            engine.gives_up();
+        }
+    }
+}

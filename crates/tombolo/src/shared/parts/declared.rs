@@ -1,0 +1,82 @@
+//! The declaration of a table, and what follows from it.
+
+use super::judging::Judging;
+use crate::callback::policy::Judge;
+use crate::callback::resolve::Functions;
+use crate::shared::fragment::rules;
+use arc_swap::ArcSwap;
+use std::sync::Arc;
+use tombolo_core::Declaration;
+use tombolo_data::Rules;
+use tombolo_store::Reader;
+
+/// The settings that an alteration changes. Readers take no lock.
+pub(in crate::shared) struct Declared {
+    declaration: ArcSwap<Declaration>,
+    rules: ArcSwap<Rules>,
+    judge: ArcSwap<Judge>,
+    judging: Judging,
+}
+
+impl Declared {
+    /// Declares the table of `records`.
+    pub(in crate::shared) fn new(
+        name: &str,
+        declaration: &Declaration,
+        functions: &Arc<Functions>,
+        records: &Reader,
+    ) -> Declared {
+        Declared {
+            declaration: ArcSwap::from_pointee(declaration.clone()),
+            rules: ArcSwap::from_pointee(rules(declaration)),
+            judge: ArcSwap::new(connect(name, declaration, functions, records)),
+            judging: Judging::default(),
+        }
+    }
+
+    /// Adopts an altered declaration. The caller holds the table's lock.
+    pub(in crate::shared) fn alter(
+        &self,
+        name: &str,
+        declaration: &Declaration,
+        functions: &Arc<Functions>,
+        records: &Reader,
+    ) {
+        self.rules.store(Arc::new(rules(declaration)));
+        let before = self.declaration.swap(Arc::new(declaration.clone()));
+        debug_assert_eq!(before.kind, declaration.kind, "no alteration changes the kind");
+        debug_assert_eq!(before.is_strict(), declaration.is_strict(), "a table keeps its back end");
+        self.judge.store(connect(name, declaration, functions, records));
+    }
+
+    pub(in crate::shared) fn declaration(&self) -> Arc<Declaration> {
+        self.declaration.load_full()
+    }
+
+    #[inline]
+    pub(in crate::shared) fn rules(&self) -> Rules {
+        **self.rules.load()
+    }
+
+    pub(in crate::shared) fn judge(&self) -> Arc<Judge> {
+        self.judge.load_full()
+    }
+
+    #[inline]
+    pub(in crate::shared) fn judging(&self) -> &Judging {
+        &self.judging
+    }
+}
+
+/// Makes the records show siblings and note uses as the declaration says. Returns their judge.
+fn connect(
+    name: &str,
+    declaration: &Declaration,
+    functions: &Arc<Functions>,
+    records: &Reader,
+) -> Arc<Judge> {
+    let judge = Arc::new(Judge::new(name, declaration, functions));
+    records.set_view(Arc::clone(&judge) as _);
+    records.set_notes_use(declaration.evict.goes_by_use());
+    judge
+}

@@ -1,0 +1,203 @@
+//! The state of a table that only the holder of its lock may touch.
+
+use super::lines::Lines;
+use crate::mesh::link::Link;
+use crate::mesh::send_ops;
+use crate::shared::lists::{Entrance, Lists};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tombolo_core::{Evict, Millis, OpRef, Sweep, Table, TableId};
+use tombolo_data::{Keyspace, Outbox, Rules};
+use tombolo_store::{ConcurrentStore, Reader};
+use tombolo_wire::Ops;
+
+/// The core's table with its keyspace, and the links that its ops go to.
+pub(in crate::shared) struct Machine {
+    table: Table<ConcurrentStore>,
+    keyspace: Keyspace,
+    peers: Peers,
+    lines: Lines,
+    records: Reader,
+    /// True while the table is among the caches of the node.
+    is_cache: bool,
+    leads: Arc<AtomicBool>,
+    collected: Entrance,
+    stirred: Entrance,
+    unkept: Entrance,
+}
+
+/// The attached peers of a table. It encodes each op once, and queues it on every link.
+pub(in crate::shared) struct Peers {
+    table: TableId,
+    links: Vec<Arc<Link>>,
+    /// Their sorted names. The list is shared, because each fully acknowledged write returns it.
+    names: Arc<[String]>,
+    /// Ops that are not queued yet.
+    outgoing: Ops,
+    /// Sequence number of the last op since [`Peers::take_last`].
+    last: Option<u64>,
+}
+
+impl Outbox for Peers {
+    fn add(&mut self, op: &OpRef<'_>) {
+        if !self.links.is_empty() {
+            self.outgoing.add(self.table, op);
+        }
+    }
+
+    fn send(&mut self, seq: u64, is_batch: bool) {
+        send_ops(&mut self.outgoing, is_batch, &self.links);
+        self.last = Some(seq);
+    }
+}
+
+impl Peers {
+    #[inline]
+    pub(in crate::shared) fn links(&self) -> &[Arc<Link>] {
+        &self.links
+    }
+
+    pub(in crate::shared) fn names(&self) -> Arc<[String]> {
+        Arc::clone(&self.names)
+    }
+
+    /// Returns the sequence number of the last op, if there was any since the last call.
+    #[inline]
+    pub(in crate::shared) fn take_last(&mut self) -> Option<u64> {
+        self.last.take()
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Vec<Arc<Link>>)) {
+        change(&mut self.links);
+        self.links.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
+        self.names = self.links.iter().map(|link| link.peer.name.clone()).collect();
+    }
+}
+
+impl Machine {
+    /// Creates the machine of the table `id`. It keeps `leads` up to date.
+    pub(in crate::shared) fn new(
+        id: TableId,
+        table: Table<ConcurrentStore>,
+        records: Reader,
+        rules: Rules,
+        lists: &Lists,
+        leads: Arc<AtomicBool>,
+    ) -> Machine {
+        let unkept = lists.unkept.entrance(id);
+        // A first round of upkeep gives the table the time base for remembering atomic operations.
+        unkept.enter();
+        let outgoing = Ops::default();
+        Machine {
+            table,
+            keyspace: Keyspace::new(rules),
+            peers: Peers {
+                table: id,
+                links: Vec::new(),
+                names: Arc::default(),
+                outgoing,
+                last: None,
+            },
+            lines: Lines::default(),
+            records,
+            is_cache: false,
+            leads,
+            collected: lists.collected.entrance(id),
+            stirred: lists.stirred.entrance(id),
+            unkept,
+        }
+    }
+
+    #[inline]
+    pub(in crate::shared) fn table(&self) -> &Table<ConcurrentStore> {
+        &self.table
+    }
+
+    #[inline]
+    pub(in crate::shared) fn table_mut(&mut self) -> &mut Table<ConcurrentStore> {
+        &mut self.table
+    }
+
+    #[inline]
+    pub(in crate::shared) fn keyspace(&mut self) -> &mut Keyspace {
+        &mut self.keyspace
+    }
+
+    pub(in crate::shared) fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// Returns what a write needs.
+    #[inline]
+    pub(in crate::shared) fn writing(
+        &mut self,
+    ) -> (&mut Table<ConcurrentStore>, &mut Keyspace, &mut Peers) {
+        (&mut self.table, &mut self.keyspace, &mut self.peers)
+    }
+
+    /// Returns the table, and the lines of the clients that wait for its keys.
+    pub(in crate::shared) fn watching(&mut self) -> (&mut Table<ConcurrentStore>, &mut Lines) {
+        (&mut self.table, &mut self.lines)
+    }
+
+    /// Runs before each release of the lock. Returns true if there are changes for watchers.
+    pub(in crate::shared) fn note_changes(&mut self) -> bool {
+        if self.leads.load(Ordering::Relaxed) != self.table.leads() {
+            self.leads.store(self.table.leads(), Ordering::Release);
+        }
+        if self.table.take_stirred() {
+            self.stirred.enter();
+            self.unkept.enter();
+            self.list_collections();
+            while let Some(key) = self.table.store_mut().as_mut().take() {
+                self.lines.wake(&key);
+            }
+        }
+        self.table.take_changed()
+    }
+
+    /// Lists the table for the next upkeep of collections, if it has any.
+    #[inline]
+    pub(in crate::shared) fn list_collections(&self) {
+        if !self.records.collections().is_empty() {
+            self.collected.enter();
+        }
+    }
+
+    /// Sends the ops to `link` from now on. Returns the sequence number of the last op before.
+    pub(in crate::shared) fn attach(&mut self, link: &Arc<Link>) -> u64 {
+        self.peers.change(|links| {
+            links.retain(|other| other.incarnation != link.incarnation);
+            links.push(Arc::clone(link));
+        });
+        self.table.attach(link.incarnation)
+    }
+
+    /// Drops the links of the peers that the core has detached. They must get no further ops.
+    pub(in crate::shared) fn drop_detached(&mut self) {
+        if self.peers.links.len() > self.table.contacts().count() {
+            self.peers
+                .change(|links| links.retain(|link| self.table.is_attached(link.incarnation)));
+        }
+    }
+
+    /// Checks if this node may evict in the table. Returns the answer if it has changed.
+    pub(in crate::shared) fn note_if_cache(&mut self, is_open: bool) -> Option<bool> {
+        let rules = self.keyspace.rules();
+        // A joining node may be the only one that is short of memory, and a delete reaches every
+        // node.
+        let is_cache = rules.evict != Evict::NoEviction
+            && is_open
+            && if rules.is_ordered { self.table.leads() } else { !self.table.is_paused() };
+        (std::mem::replace(&mut self.is_cache, is_cache) != is_cache).then_some(is_cache)
+    }
+
+    /// Does one step of the core's upkeep. Returns true if the current round has more to do.
+    pub(in crate::shared) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: Sweep) -> bool {
+        let has_more = self.table.upkeep(steady, now, sweep);
+        if !has_more && self.table.needs_upkeep() {
+            self.unkept.enter();
+        }
+        has_more
+    }
+}
