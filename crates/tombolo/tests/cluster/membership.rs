@@ -126,7 +126,7 @@ struct Stuck;
 
 impl tombolo::discovery::Discovery for Stuck {
     fn nodes(&mut self) -> Result<tombolo::discovery::Found, tombolo::discovery::DiscoveryError> {
-        std::thread::sleep(std::time::Duration::from_secs(3));
+        tombolo_platform::task::sleep(Duration::from_secs(3));
         Ok(tombolo::discovery::Found::default())
     }
 }
