@@ -186,8 +186,8 @@ impl World {
                 let removal = (key.clone(), Effect::Remove(Type::List, name.clone()));
                 model.effects[at + 1..].contains(&removal)
             };
-            let is_put =
-                matches!(effect, Effect::Put(_, it) if is_held(&it.name) && !is_taken(&it.name));
+            let is_put = matches!(effect, Effect::Put(of, it)
+                if is_held(&it.name) && !(*of == Type::List && is_taken(&it.name)));
             if is_put && !written.contains(key) && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
                 return Err(self.broken(process, "what was written stays", text));

@@ -5,6 +5,7 @@ use super::neighbour::displace;
 use super::protocol::serve;
 use crate::clients::{Form, Watch, Work};
 use crate::oracle::Cause;
+use crate::process::Process;
 use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::{Dot, Evict};
@@ -168,7 +169,12 @@ impl World {
     fn unawaited(&self, process: usize, mut dots: Vec<Dot>) -> Vec<Dot> {
         let me = &self.procs[process];
         let members = me.node.members();
-        let has_stranger = || self.procs.iter().any(|other| !members.knows_name(&other.id.name));
+        let may_write = |other: &Process| {
+            let is_its = |dot: &Dot| dot.origin == other.id.incarnation();
+            other.alive || self.clients.writes.iter().flatten().any(is_its)
+        };
+        let is_stranger = |other: &Process| !members.knows_name(&other.id.name) && may_write(other);
+        let has_stranger = || self.procs.iter().any(is_stranger);
         if dots.is_empty() || self.config.frees_early() || has_stranger() {
             return dots;
         }

@@ -78,8 +78,9 @@ impl World {
             let mut model = before.shown.clone();
             for (command, found) in work.commands.iter().zip(&found) {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
-                let in_ids = !self.config.calm || work.proposed.is_some();
-                let liberty = Liberty { in_ids, in_deliveries, has_holes };
+                let is_tagged = work.proposed.is_some();
+                let liberty =
+                    Liberty { in_ids: !self.config.calm, is_tagged, in_deliveries, has_holes };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");

@@ -10,16 +10,10 @@
 
 use super::{Checked, View};
 use crate::world::World;
-use tombolo_core::Incarnation;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
-        // The value is hidden until its sweep, and the newer one has gone with its owner (rule 10).
-        let both_go = |newer: Incarnation| {
-            view.process.node.tables().hides(view.table)
-                && world.is_superseded(newer)
-                && view.process.node.members().superseded().contains(&entry.as_ref().owner())
-        };
+        let mut is_replaced = false;
         for op in view.log.newest_first(key) {
             // The remaining events are all older than the live value.
             if op.dot == entry.dot || op.rank() < entry.as_ref().rank() {
@@ -28,14 +22,16 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
             if !view.has(op.dot) || !view.log.must_beat(entry.mark.epoch, op.mark.epoch) {
                 continue;
             }
+            // A value may have gone with its owner before it met the live one, and with it all that
+            // it had replaced (rule 10).
+            is_replaced |=
+                op.value.is_some() && view.log.ever_hid() && world.is_superseded(op.owner);
+            if is_replaced && !view.is_live(op.dot) {
+                continue;
+            }
             // Comparing with the newest event is enough: it replaced all others.
             let alone = view.log.find(entry.dot).is_some_and(|written| written.alone);
-            // A value may have gone with its owner before it met the live one (rule 10).
-            let went = op.value.is_some()
-                && !view.is_live(op.dot)
-                && view.log.ever_hid()
-                && world.is_superseded(op.owner);
-            if alone || op.unmet.contains(&entry.dot.origin) || both_go(op.owner) || went {
+            if alone || op.unmet.contains(&entry.dot.origin) {
                 break;
             }
             let text = format!(

@@ -185,3 +185,17 @@ fn a_lower_last_id_does_not_take_a_group_back() {
          send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >",
     );
 }
+
+/// The sync breaks at every point, so that node 1 may have the pending entry without its group.
+#[test]
+fn a_group_that_comes_and_goes_on_a_node_that_is_catching_up_loses_no_entry() {
+    for (group, frames) in ["h", "i", "j"].into_iter().flat_map(|it| (0..8).map(move |n| (it, n))) {
+        on_two_nodes(&format!(
+            "{SPLIT}
+             send 0 XGROUP CREATE k0 {group} 0 ; XADD k0 1-1 v a
+             send 0 XREADGROUP GROUP {group} c COUNT 9 STREAMS k0 >
+             {SYNC_BEGINS} \n answer 0 1 99 \n deliver 0 1 messages {frames} \n {SPLIT}
+             send 1 XGROUP CREATE k0 {group} 0 \n send 1 XGROUP DESTROY k0 {group}"
+        ));
+    }
+}

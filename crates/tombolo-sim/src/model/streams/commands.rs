@@ -11,6 +11,8 @@ type Outcome = Result<Reply, &'static str>;
 pub(crate) struct Liberty {
     /// A generated id may have a higher second half: there may be another leader.
     pub(crate) in_ids: bool,
+    /// The second half of a generated id ends in the tag of its writer, as in every proposal.
+    pub(crate) is_tagged: bool,
     /// A group may deliver any entries in their order. The history judges if it skips one.
     pub(crate) in_deliveries: bool,
     /// The node is catching up, and so keeps pending entries that the stream lacks.
@@ -205,6 +207,10 @@ impl Step<'_> {
         let least = ms.map(|ms| Id(ms, if ms == last.0 { last.1 + 1 } else { 0 }));
         let found = if let Reply::Text(text) = self.found { Id::parse(text) } else { None };
         let id = match (least, found) {
+            (Some(least), Some(found)) if self.liberty.is_tagged => {
+                let tag = found.1 as u32 | 1 << 31;
+                Id(least.0, least.1 + u64::from(tag.wrapping_sub(least.1 as u32)))
+            }
             (Some(least), Some(found)) if self.liberty.in_ids => Id(least.0, least.1.max(found.1)),
             (Some(least), _) => least,
             (None, _) => id(wanted),
