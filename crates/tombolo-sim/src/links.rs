@@ -35,7 +35,8 @@ impl World {
                 let ahead = self.time_apart(dialer, peer).unwrap_or_default();
                 self.sight(Sight::TimeRefused);
                 let address = format!("n{slot}:1");
-                self.event(dialer, Event::TimeRefused { address, ahead });
+                let offset = self.procs[dialer].node.clock().ahead();
+                self.event(dialer, Event::TimeRefused { address, ahead, offset });
                 Met::Process
             }
             Some(peer) => {

@@ -89,10 +89,18 @@ impl Clocks {
         self.time.keep(members);
     }
 
-    /// Notes that the process at `address` refused to link, because its time is `ahead`.
-    pub(super) fn on_refused(&mut self, now: Millis, address: &str, ahead: i64, has_joined: bool) {
+    /// Notes that the process at `address` refused to link, because its time is `ahead` of the one
+    /// that had this `offset`.
+    pub(super) fn on_refused(
+        &mut self,
+        now: Millis,
+        address: &str,
+        ahead: i64,
+        offset: i64,
+        has_joined: bool,
+    ) {
         // After a correction, `ahead` refers to a time that is no longer in use.
-        if self.time.refused(ahead) {
+        if offset != self.time.ahead() || self.time.refused(ahead) {
             return;
         }
         // A process that has joined takes the other's time into account. Otherwise a process that
@@ -221,9 +229,10 @@ mod tests {
         let right = now.plus(3_000);
         clocks.time.tick(now, right);
         assert_eq!(clocks.time.time(now), now, "the last readings outvote its own clock");
-        // Both refusals were on their way before the first arrived.
-        clocks.on_refused(now, "b:1", 3_000, true);
-        clocks.on_refused(now, "c:1", 3_000, true);
-        assert_eq!(clocks.time.time(now), right);
+        // All refusals were on their way before the first arrived.
+        for address in ["b:1", "c:1", "d:1"] {
+            clocks.on_refused(now, address, 3_000, 0, true);
+            assert_eq!(clocks.time.time(now), right);
+        }
     }
 }

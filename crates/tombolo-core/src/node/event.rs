@@ -100,6 +100,8 @@ pub enum Event {
         address: String,
         /// Milliseconds by which the other node's time is ahead.
         ahead: i64,
+        /// This node's [offset](crate::ClusterClock::ahead) when the attempt began.
+        offset: i64,
     },
     /// A timer tick, which the driver sends about ten times a second.
     Tick {

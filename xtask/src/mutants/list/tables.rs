@@ -353,7 +353,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "9: a refusal counts against the time that it has corrected",
         seeds: 0,
         file: "node/clocks.rs",
-        right: "if self.time.refused(ahead) {",
-        wrong: "if self.time.refused(ahead) && false {",
+        right: "offset != self.time.ahead() || self.time.refused(ahead)",
+        wrong: "self.time.refused(ahead) && offset == 0",
     },
 ];

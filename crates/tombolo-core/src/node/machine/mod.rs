@@ -109,8 +109,8 @@ impl<T: Tables> Node<T> {
                 cx.attention.awake().iter().for_each(|id| leaders.ask_again(now, peer, *id));
             }
             Event::NameTaken { taken } => cx.join.set_name_taken(taken),
-            Event::TimeRefused { address, ahead } => {
-                cx.clocks.on_refused(now, &address, ahead, cx.join.has_joined());
+            Event::TimeRefused { address, ahead, offset } => {
+                cx.clocks.on_refused(now, &address, ahead, offset, cx.join.has_joined());
             }
             Event::Tick { wall } => self.on_tick(now, wall),
         }

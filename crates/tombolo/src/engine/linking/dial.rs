@@ -86,6 +86,7 @@ fn met(dialled: Dialled) -> Met {
 /// still counts an earlier process of this node as alive.
 async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
     loop {
+        let offset = engine.driver.lock_for(None).clock().ahead();
         let dialled = match dial(engine, address).await {
             Err(HandshakeError::Refused { refusal: Refusal::OneSelf, .. }) => {
                 Ok(engine.me().clone())
@@ -95,6 +96,9 @@ async fn dial_until_told(engine: &Arc<Engine>, address: SocketAddr) -> Dialled {
         engine.discovery.dialled(&address.to_string(), &dialled);
         let Err(error) = &dialled else { return dialled };
         explain(engine, address, error);
+        if let Some(ahead) = time_ahead(error) {
+            engine.handle(Event::TimeRefused { address: address.to_string(), ahead, offset });
+        }
         let HandshakeError::RefusedByPeer { refusal, proved: true, .. } = error else {
             return dialled;
         };
@@ -114,9 +118,6 @@ fn explain(engine: &Arc<Engine>, address: SocketAddr, error: &HandshakeError) {
         }
         (Some(refusal), _) => {
             engine.admission.refused(&address.to_string(), &error.to_string());
-            if let Some(ahead) = time_ahead(error) {
-                engine.handle(Event::TimeRefused { address: address.to_string(), ahead });
-            }
             // A refusal may stop this node, so it must come from a node that knows the secret.
             if matches!(error, HandshakeError::RefusedByPeer { proved: true, .. }) {
                 on_refused(engine, refusal);
