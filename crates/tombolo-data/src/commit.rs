@@ -1,6 +1,6 @@
 //! The one commit. No other code calls the writes of the core, except for the entries of a log.
 
-use crate::encoding::{Lifetime, PartKey, RESERVED};
+use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
@@ -493,6 +493,12 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
+        // A forgotten member may have deleted the increments, and its delete would miss the outcome.
+        // Readers merge the siblings by themselves.
+        let lacks_members = |sum: Sum| sum.members() > self.table.roster().accounted;
+        if value.filter(|value| counts(value)).and_then(Sum::parse).is_some_and(lacks_members) {
+            return None;
+        }
         let resolved = match value.zip(last) {
             Some((value, sibling)) if counts(value) => Resolved::Amend { value, sibling },
             _ => resolved,

@@ -46,14 +46,18 @@ impl Transaction<'_> {
     pub(crate) fn make_way_for_string(&mut self, key: &[u8], lasts: bool) -> Done {
         let Some(found) = self.collection(key) else { return Ok(()) };
         self.remove_members(&*found)?;
-        let deadline = found.lifetime().and_then(Lifetime::expires);
-        let may_cover_sums = found.of().is_none_or(|of| of == CollectionType::Counter);
-        let is_pending = deadline.is_some_and(|at| self.start.now < at);
         // The string of a clean-up may yield to a concurrent one, and a lifetime would not.
-        if lasts && may_cover_sums && is_pending && !self.is_sparing() {
+        if lasts && self.may_expire_sums(&*found) && !self.is_sparing() {
             self.put_lifetime(key, Some(&*found), None)?;
         }
         Ok(())
+    }
+
+    /// Returns true if a deadline lies ahead that would end the increments of another island.
+    fn may_expire_sums(&self, found: &dyn Collection) -> bool {
+        let deadline = found.lifetime().and_then(Lifetime::expires);
+        found.of().is_none_or(|of| of == CollectionType::Counter)
+            && deadline.is_some_and(|at| self.start.now < at)
     }
 
     /// Removes the members of every type. Returns true if there were any.
@@ -119,10 +123,11 @@ impl Transaction<'_> {
         }
         self.check_members(key)?;
         self.renew(key, deadline)?;
-        match self.collection(key).filter(|found| found.of().is_some()) {
-            Some(found) => self.put_lifetime(key, Some(&*found), deadline),
-            None => Ok(()),
+        let Some(found) = self.collection(key) else { return Ok(()) };
+        if found.of().is_some() || self.may_expire_sums(&*found) && self.exists(key) {
+            self.put_lifetime(key, Some(&*found), deadline)?;
         }
+        Ok(())
     }
 
     /// Copies the value and the expiry of `from` in place of whatever `to` holds. Returns false,

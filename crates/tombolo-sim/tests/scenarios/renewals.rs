@@ -163,12 +163,19 @@ fn a_write_keeps_the_expired_increment_that_its_field_still_counted() {
 }
 
 #[test]
-fn a_set_without_an_expiry_ends_that_of_the_increments() {
-    for between in ["", "DEL k0 ;", "SET k0 2 PXAT +900 ;"] {
+fn a_lasting_set_or_a_new_expiry_ends_the_expiry_of_the_increments() {
+    let writes = [
+        "SET k0 1073741824",
+        "DEL k0 ; SET k0 1073741824",
+        "SET k0 2 PXAT +900 ; SET k0 1073741824",
+        "SET k0 1073741824 PXAT +900 ; PERSIST k0",
+        "SET k0 1073741824 PXAT +900 ; PEXPIREAT k0 +900000",
+    ];
+    for write in writes {
         let story = format!(
             "database consistency=ordered \n start all \n wait 60 \n link all \n wait 60
              cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
-             send 0 SET k0 1 PXAT +200 ; INCRBY k0 4 ; {between} SET k0 1073741824
+             send 0 SET k0 1 PXAT +200 ; INCRBY k0 4 ; {write}
              send 1 INCRBY k0 8
              heal 0 1 \n link 0 1 \n wait 300
              read 0 GET k0 = 1073741832

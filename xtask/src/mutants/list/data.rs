@@ -401,6 +401,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "false",
     },
     Mutant {
+        name: "data: sums are merged without a forgotten member",
+        seeds: 0,
+        file: "commit.rs",
+        right: "sum.members() > self.table.roster().accounted",
+        wrong: "sum.members() == 0",
+    },
+    Mutant {
+        name: "data: PERSIST leaves the expiry of another island's increments",
+        seeds: 0,
+        file: "key.rs",
+        right: " || self.may_expire_sums(&*found) && self.exists(key)",
+        wrong: "",
+    },
+    Mutant {
         name: "15: only the walk of a sync brings a marker",
         seeds: 0,
         file: "sync/response.rs",
