@@ -39,7 +39,7 @@ MUTANTS = [
            "tombolo-server/src/resp/session/barrier.rs",
            "table.barrier(timeout).await", "Ok(())"),
     Mutant("the leader answers reads without a majority", "cut-leader,pause-leader,pause-leader",
-           "tombolo/src/strict/rounds.rs",
+           "tombolo/src/strict/log.rs",
            "chores.barriers.push((job.id, job.term))",
            "self.send_reply(job.id, answered(&[]), *self.applied.borrow())"),
     Mutant("an uncertain write is repeated or refused", "deaf,deaf,cut-leader",

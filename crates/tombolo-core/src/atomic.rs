@@ -150,7 +150,8 @@ pub enum Refused {
     /// The leader or this node has no memory for the writes.
     #[error("the memory is full; delete records, or give every node more memory")]
     Memory,
-    /// The procedure made no progress for so long that the leader gave it up.
+    /// The procedure made no progress for so long that the leader gave it up. Or it was long, and
+    /// did not begin, because four others still hang in its table.
     #[error("the procedure hung at the leader, which has given it up; nothing was written")]
     Overdue,
     /// The call takes more memory than the leader can give to one client.

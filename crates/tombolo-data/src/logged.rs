@@ -107,7 +107,8 @@ impl<'a> Entry<'a> {
 }
 
 /// The entry of a round while it is computed; from [`Writer::begin_entry`]. It needs no lock,
-/// because the table changes only by entries, and a table has one round at a time.
+/// because the table changes only by entries, and a table has one round at a time. A round that
+/// was given up may still run, but its entry is never proposed.
 pub struct NewEntry<'r> {
     transaction: Transaction<'r>,
     /// The room before the writes of the round.

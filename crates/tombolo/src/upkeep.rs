@@ -1,7 +1,7 @@
 //! Upkeep of collections: the rules of `tombolo-data` free what readers do not see any more.
 
 use crate::engine::Engine;
-use crate::engine::rounds::Turn;
+use crate::engine::schedule::Turn;
 use crate::strict::Strict;
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -19,7 +19,7 @@ const OF_THE_NODE: [&str; 12] = [
     "node/tests.rs",
     "sequencer/rounds.rs",
     "snapshot/mod.rs",
-    "strict/rounds.rs",
+    "strict/log.rs",
     "swim/",
     "upkeep.rs",
 ];

@@ -3,7 +3,7 @@
 use super::format::{self, Header, Item};
 use super::report::{RestoreError, Restored, RestoredTable};
 use super::target::Target;
-use crate::engine::rounds::give_way;
+use crate::engine::schedule::give_way;
 use crate::model::debug_as;
 use crate::node::Node;
 use crate::shared::SharedTable;

@@ -2,7 +2,7 @@
 
 use super::report::{RestoreError, RestoredTable};
 use crate::clock::now;
-use crate::engine::rounds::give_way;
+use crate::engine::schedule::give_way;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::snapshot::content;

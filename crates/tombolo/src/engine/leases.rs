@@ -55,6 +55,7 @@ impl Backend for Engine {
         job: &Job<Ticket>,
         execution: &Execution<'_>,
     ) -> bool {
+        assert!(!execution.call.is_long, "a long call would hold up the thread of its link");
         let Ticket { asker, request } = &job.ticket;
         self.answer_served(table, *asker, request, table.serve(request, execution));
         true
@@ -67,6 +68,7 @@ impl Backend for Engine {
             served.push((job.ticket.clone(), table.serve(&job.ticket.request, execution)));
             ControlFlow::Continue(())
         });
+        assert!(!round.is_long() || served.len() <= 1, "a long job has a round of its own");
         // A relayed request is repeated while it runs, and only a write is remembered. Without a
         // write, the asker heeds only the reply to its latest attempt.
         if round.is_long()
@@ -95,7 +97,7 @@ impl Backend for Engine {
     /// The leader steps down while a job hangs, and other nodes execute the jobs that waited.
     fn note_hanging(self: &Arc<Self>, table: &SharedTable) {
         let Ok(()) = self.command::<Infallible>(|node, now| {
-            Ok(node.set_overdue(now, table.id(), self.procedures().hangs_on(table.id())))
+            Ok(node.set_overdue(now, table.id(), self.procedures().hanging_on(table.id()) > 0))
         });
     }
 }

@@ -9,7 +9,7 @@ mod notice;
 pub(crate) mod parts;
 mod reader;
 mod requests;
-pub(crate) mod rounds;
+pub(crate) mod schedule;
 mod serving;
 pub(crate) mod tasks;
 mod trace;

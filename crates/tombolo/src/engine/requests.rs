@@ -54,6 +54,7 @@ impl Engine {
         ack: Ack,
         timeout: Duration,
     ) -> (Reply, Option<String>) {
+        assert!(!table.is_strict(), "the requests of a strict table go through the log");
         let copies = match ack {
             Ack::All | Ack::Stable => None,
             // The leader's own copy is enough.

@@ -1,4 +1,4 @@
-//! Execution of atomic operations for other nodes, and the replies to them (rule 12).
+//! The replies of a leader with leases. Those to writes wait for acknowledgements (rule 12).
 
 use crate::engine::Engine;
 use crate::model::receipt::{Ack, AckTimeout, Receipt};

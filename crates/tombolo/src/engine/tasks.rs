@@ -4,7 +4,7 @@ use crate::clock::{steady, wall};
 use crate::engine::linking::{accept, dial};
 use crate::engine::parts::tables::memory::Watch;
 use crate::engine::parts::tables::upkeep::Resting;
-use crate::engine::rounds::{self, give_way};
+use crate::engine::schedule::{self, give_way};
 use crate::engine::{Engine, Orders};
 use crate::mesh::pulse::Pulse;
 use crate::swim::detector::TICK;
@@ -86,7 +86,7 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
     let mut last = Instant::now();
     let mut last_fresh = last;
     loop {
-        rounds::next(TICK, rest, busy(&engine)).await;
+        schedule::next(TICK, rest, busy(&engine)).await;
         pulse.note_round();
         let paused = last.elapsed();
         last = Instant::now();
@@ -198,7 +198,7 @@ async fn run_upkeep(engine: Arc<Engine>) {
     let rest = engine.links.detector().rest();
     let mut resting = Resting::default();
     loop {
-        rounds::next(UPKEEP, rest, engine.tables.unkept()).await;
+        schedule::next(UPKEEP, rest, engine.tables.unkept()).await;
         let may_sweep = engine.driver.lock().may_sweep(steady());
         engine.tables.keep_up(&engine.life, &mut resting, may_sweep).await;
     }
@@ -212,7 +212,7 @@ async fn watch_memory(engine: Arc<Engine>) {
     loop {
         let look = if is_joining { LOOK_WHILE_JOINING } else { LOOK };
         // Measure often only while tables change, because they are what makes memory grow.
-        rounds::next(look, rest, engine.tables.unkept()).await;
+        schedule::next(look, rest, engine.tables.unkept()).await;
         is_joining = is_joining && !engine.driver.has_joined();
         engine.links.measure_memory(&engine.tables);
         let is_limited = engine.tables.watch_memory(&engine.life, &mut watch, is_joining);

@@ -4,7 +4,7 @@
 //! of a table in the order in which they came: short ones in *rounds* on a task, and a long one as
 //! a round of its own on a thread. A [`Backend`] turns a round into facts. There are two: the
 //! leases of ordered and eventual tables (`engine/leases.rs`), and the log of strict tables
-//! (`strict/rounds.rs`).
+//! (`strict/log.rs`).
 #![cfg_attr(not(feature = "strict"), expect(dead_code, reason = "only the log needs some parts"))]
 
 pub(crate) mod callers;

@@ -103,7 +103,9 @@ impl<B: Backend> Sequencer<B> {
         let call = job.decode();
         if let Some(number) = call.withdrawn() {
             let id = RequestId { number, ..job.id };
-            self.queues.lock().get_mut(&table.id()).map(|queue| queue.take(|job| job.id == id));
+            if let Some(queue) = self.queues.lock().get_mut(&table.id()) {
+                queue.withdraw(id);
+            }
             return backend.reply(table, &job, Reply::Done(Done::default()));
         }
         let is_long = call.is_long;

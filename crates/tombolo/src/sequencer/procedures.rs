@@ -103,8 +103,8 @@ impl Procedures {
         self.hanging.lock().iter().find_map(Weak::upgrade)
     }
 
-    /// Returns true if a run on this table hangs.
-    pub(crate) fn hangs_on(&self, table: TableId) -> bool {
-        self.hanging.lock().iter().filter_map(Weak::upgrade).any(|run| run.id == table)
+    /// Returns the number of runs on this table that hang.
+    pub(crate) fn hanging_on(&self, table: TableId) -> usize {
+        self.hanging.lock().iter().filter_map(Weak::upgrade).filter(|run| run.id == table).count()
     }
 }

@@ -6,6 +6,7 @@ use crate::shared::SharedTable;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tombolo_core::RequestId;
 
 /// A job that has not begun.
 pub(super) struct Waiting<T> {
@@ -45,9 +46,10 @@ impl<T, C: Default + PartialEq> Queue<T, C> {
         }
     }
 
-    /// Follows a table that has taken the place of another with its id.
+    /// Follows a table that has taken the place of another with its id. A round of the earlier one
+    /// may still be running, and must not turn the queue back.
     pub(super) fn follow(&mut self, table: &Arc<SharedTable>) {
-        if !Arc::ptr_eq(&self.table, table) {
+        if !Arc::ptr_eq(&self.table, table) && !table.is_withdrawn() {
             assert_eq!(self.table.id(), table.id(), "a queue belongs to one id");
             self.table = Arc::clone(table);
         }
@@ -63,6 +65,11 @@ impl<T, C: Default + PartialEq> Queue<T, C> {
     pub(super) fn pop(&mut self, plan: &Plan) -> Option<Waiting<T>> {
         self.jobs.front().filter(|it| it.job.term == plan.term && it.is_long == plan.is_long)?;
         self.jobs.pop_front()
+    }
+
+    /// Drops the job of a request, with its repetitions.
+    pub(super) fn withdraw(&mut self, id: RequestId) {
+        self.jobs.retain(|it| it.job.id != id);
     }
 
     /// Takes all jobs that `is_meant`.

@@ -3,6 +3,7 @@
 use super::job::Job;
 use super::order::Backend;
 use super::queue::{Plan, Queue, Waiting};
+use crate::patience::aside;
 use crate::shared::oversight::Progress;
 use crate::shared::{Execution, SharedTable};
 use std::ops::ControlFlow;
@@ -20,6 +21,13 @@ const GATHERING: Duration = Duration::from_millis(1);
 
 /// Interval at which the progress of a long job is checked.
 const LOOK: Duration = Duration::from_millis(100);
+
+/// Number of hanging runs from which a table refuses long jobs. Each keeps a thread, and the disks
+/// and links of all tables need the same threads.
+const MOST_HANGING: usize = 4;
+
+/// Size in bytes from which a short job takes milliseconds. A proposal is short at any size.
+const LARGE_JOB: usize = 256 << 10;
 
 /// The jobs that are committed together: one long job, or else the short ones before that.
 pub(crate) struct Round<B: Backend> {
@@ -76,7 +84,9 @@ impl<B: Backend> Round<B> {
         let began = Instant::now();
         while let Some(waiting) = self.with_queue(|queue| queue.pop(&self.plan)).flatten() {
             self.executed += 1;
-            if execute(&waiting.job, None).is_break() || began.elapsed() >= TURN {
+            let mut step = || execute(&waiting.job, None);
+            let flow = if waiting.job.call.len() > LARGE_JOB { aside(step) } else { step() };
+            if flow.is_break() || began.elapsed() >= TURN {
                 break;
             }
         }
@@ -114,6 +124,15 @@ impl<B: Backend> Round<B> {
         let table = &plan.table;
         let waiting = self.with_queue(|queue| queue.pop(plan))??;
         let long = Arc::new(Long { waiting, progress: Arc::default() });
+        let refuse = |refused| {
+            self.with_queue(Queue::end_round);
+            backend.reply(table, &long.waiting.job, Reply::Refused(refused));
+        };
+        let procedures = backend.sequencer().procedures();
+        if procedures.hanging_on(table.id()) >= MOST_HANGING {
+            refuse(Refused::Overdue);
+            return None;
+        }
         let mut round = Round {
             backend: Arc::clone(backend),
             plan: plan.clone(),
@@ -122,11 +141,6 @@ impl<B: Backend> Round<B> {
         };
         let mut thread =
             task::spawn_blocking(move || Arc::clone(&round.backend).compute(&mut round));
-        let refuse = |refused| {
-            self.with_queue(Queue::end_round);
-            backend.reply(table, &long.waiting.job, Reply::Refused(refused));
-        };
-        let procedures = backend.sequencer().procedures();
         // Looks are counted, and not the time: a process that stood still has made no progress.
         let mut idle = Duration::ZERO;
         while idle < procedures.overdue_after() || !table.give_up(&long.progress) {

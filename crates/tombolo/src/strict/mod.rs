@@ -7,7 +7,7 @@
 
 mod asking;
 mod host;
-mod rounds;
+mod log;
 mod saved;
 mod state;
 

@@ -1,4 +1,5 @@
-//! Atomic operations (rule 12): the leader of the island executes them one after the other.
+//! Requests to the leader, who executes them one after the other. They go by the leases (rule 12),
+//! or by the log in a strict table (rule 17).
 
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};

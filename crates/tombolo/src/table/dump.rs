@@ -2,7 +2,7 @@
 
 use crate::clock::moment;
 use crate::codec::composite;
-use crate::engine::rounds::give_way;
+use crate::engine::schedule::give_way;
 use crate::mesh::link::Link;
 use crate::table::{RawTable, Value};
 use std::ops::ControlFlow;

@@ -36,6 +36,7 @@ on_both!(
     a_full_table_refuses_only_writes_that_need_room,
     a_procedure_that_panics_or_is_missing_changes_nothing,
     a_call_that_hangs_is_given_up_and_the_next_one_runs,
+    calls_that_hang_take_few_threads_however_often_they_are_repeated,
     upkeep_frees_an_expired_collection_on_all_nodes,
 );
 
@@ -251,6 +252,17 @@ async fn a_call_that_hangs_is_given_up_and_the_next_one_runs(mut cluster: Cluste
     cluster.gate = None;
     whole(&cluster.nodes).await;
     assert_eq!(read(&cluster.tables[0], "log").await.as_deref(), Some("1"));
+}
+
+async fn calls_that_hang_take_few_threads_however_often_they_are_repeated(mut cluster: Cluster) {
+    let long = Call { long: true, ..short("gated", b"0") };
+    for _ in 0..13 {
+        call(&cluster.tables[1], long).await.unwrap_err();
+    }
+    assert!(cluster.begun.load(SeqCst) <= 12, "four on each node that has led");
+    cluster.gate = None;
+    whole(&cluster.nodes).await;
+    assert_eq!(call(&cluster.tables[1], long).await.as_deref(), Ok("0"));
 }
 
 async fn upkeep_frees_an_expired_collection_on_all_nodes(cluster: Cluster) {

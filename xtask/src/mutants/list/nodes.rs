@@ -5,7 +5,7 @@ use super::Planted;
 pub(in super::super) const PLANTED: &[Planted] = &[
     Planted {
         name: "the leader answers reads without a majority",
-        file: "tombolo/src/strict/rounds.rs",
+        file: "tombolo/src/strict/log.rs",
         right: "chores.barriers.push((job.id, job.term))",
         wrong: "self.send_reply(job.id, answered(&[]), *self.applied.borrow())",
     },
@@ -241,7 +241,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a round without a write does not log its time",
-        file: "tombolo/src/strict/rounds.rs",
+        file: "tombolo/src/strict/log.rs",
         right: "entry.has_written() || needs_time && entry.time() > table.now()",
         wrong: "entry.has_written()",
     },

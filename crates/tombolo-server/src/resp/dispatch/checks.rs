@@ -11,8 +11,12 @@ use tombolo_redis::spec::{
 use crate::resp::commands::row::Run;
 use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
+use crate::resp::session::queue::Queue;
 use crate::resp::shared::Shared;
 use crate::resp::sources::{Stored, is_long_script, writes};
+
+/// Size of a transaction's commands on data, in bytes, above which no short run is tried.
+const LONG_FROM: usize = 256 << 10;
 
 /// Checks that this connection may send a command.
 #[inline]
@@ -90,8 +94,11 @@ pub(super) fn is_table_paused(
 /// and begin again if their failure [asks for that](Failure::asks_for_long_run).
 #[inline]
 pub(super) fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
+    let is_large = |queue: &Queue| queue.on_data.bytes().len() + args.size() > LONG_FROM;
     // The clients that have caches are told before a flush, which no transaction can undo.
-    spec.has(FLUSHES) || is_long_script(session, spec, args)
+    spec.has(FLUSHES)
+        || is_long_script(session, spec, args)
+        || session.queue.as_deref().is_some_and(is_large)
 }
 
 /// True if a command reads this node's copy of a strict table, and so needs a barrier first.

@@ -15,9 +15,6 @@ use crate::resp::session::Session;
 /// Approximate memory of a queued command besides its words, in bytes.
 const OVERHEAD: usize = 64;
 
-/// Size of the commands on data, in bytes, above which no short run is tried.
-const LONG_FROM: usize = 256 << 10;
-
 /// MULTI.
 pub(super) fn begin_transaction(session: &mut Session, reply: &mut Reply) -> Result<Step, Failure> {
     if session.queue.is_some() {
@@ -88,6 +85,6 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
     queue.on_data.push(args.from(0));
     queue.order.push((spec, None));
     queue.writes |= writes;
-    queue.is_long |= is_long || queue.on_data.bytes().len() > LONG_FROM;
+    queue.is_long |= is_long;
     Ok(())
 }

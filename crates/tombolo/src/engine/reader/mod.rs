@@ -5,7 +5,7 @@ pub(super) mod input;
 
 use crate::clock::millis;
 use crate::engine::Engine;
-use crate::engine::rounds::give_way;
+use crate::engine::schedule::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::shared::SharedTable;
 use crate::topics::Dialect;

@@ -3,7 +3,7 @@
 
 use super::Tables;
 use crate::engine::parts::life::Life;
-use crate::engine::rounds::Turn;
+use crate::engine::schedule::Turn;
 use crate::model::error::StopReason;
 use crate::model::memory::{warning, warning_while_joining};
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::Tables;
 use crate::engine::parts::life::Life;
-use crate::engine::rounds::Turn;
+use crate::engine::schedule::Turn;
 use crate::shared::SharedTable;
 use std::collections::VecDeque;
 use std::sync::Arc;
