@@ -70,7 +70,7 @@ impl Promise {
 
 listed! {
     /// A fault of Tombolo that is not mended yet. A run that meets one ends there, and does not
-    /// fail. `docs/reliability.md` has a seed for each.
+    /// fail. `docs/reliability.md` has their seeds.
     Known {
         /// A strict table that is created while a node is away shares its number, or its name, with
         /// another.
