@@ -493,7 +493,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
-        // A forgotten member may have deleted the increments, and its delete would miss the outcome.
+        // A forgotten member may have deleted the increments. Its delete would miss the outcome.
         // Readers merge the siblings by themselves.
         let lacks_members = |sum: Sum| sum.members() > self.table.roster().accounted;
         if value.filter(|value| counts(value)).and_then(Sum::parse).is_some_and(lacks_members) {
