@@ -14,7 +14,7 @@ pub struct Peers {
     attached: BTreeMap<Incarnation, Progress>,
     /// Peers that have attached to this node before this node attached to them.
     early: BTreeMap<Incarnation, Progress>,
-    /// Peers that no writer waits for, because links to them keep breaking.
+    /// Peers that no writer waits for, because they are silent or their links keep breaking.
     doubted: BTreeSet<Incarnation>,
 }
 

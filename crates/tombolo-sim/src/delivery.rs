@@ -29,6 +29,7 @@ impl World {
                 self.flip_a_bit(channel, &bytes);
                 break;
             }
+            self.set_silent(channel.to, channel.from, false);
             let held = apart::before(self, channel.to, channel.from);
             let delivered = self.arrive(channel, &bytes);
             if let Err(violation) = apart::after(self, channel.to, channel.from, &held) {
@@ -45,6 +46,15 @@ impl World {
         // One cumulative acknowledgement for each table, however many ops came.
         for table in acks {
             self.acknowledge(channel.to, table, from);
+        }
+    }
+
+    /// Tells `process` that `peer` has fallen silent or is heard again, if that is news.
+    pub(crate) fn set_silent(&mut self, process: usize, peer: usize, is_silent: bool) {
+        let Some(link) = self.network.link_mut(process, peer) else { return };
+        let side = link.side(process);
+        if std::mem::replace(&mut link.skips[side], is_silent) != is_silent {
+            self.event(process, Event::Silent { peer: self.procs[peer].incarnation, is_silent });
         }
     }
 

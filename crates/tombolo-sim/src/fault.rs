@@ -21,6 +21,8 @@ listed! {
     HalfOpen,
     /// A lane was blocked for a while.
     Delay,
+    /// Writers stopped waiting for a linked peer, because it was silent.
+    Silence,
     /// A message overtook an older one that used another lane or link to the same node.
     Reorder,
     /// A process ended without a goodbye.

@@ -6,6 +6,9 @@ use crate::sight::Sight;
 use crate::world::World;
 use tombolo_core::Event;
 
+/// Length of a delay from which its receiver takes the sender for silent.
+const SILENT_AFTER: u64 = 45;
+
 impl World {
     pub(crate) fn some_other_fault(&mut self, process: usize) {
         let peers = self.network.peers(process);
@@ -137,6 +140,14 @@ impl World {
         if let Some(queue) = self.network.queue_mut(channel) {
             queue.held_until = until;
             self.fault(Fault::Delay, &[self.procs[process].slot, self.procs[peer].slot]);
+            if until >= self.now + SILENT_AFTER && self.procs[peer].alive {
+                self.fault(Fault::Silence, &[self.procs[peer].slot, self.procs[process].slot]);
+                self.set_silent(peer, process, true);
+                // In half of these cases the sender takes the delay for a pause of its own.
+                if until.is_multiple_of(2) {
+                    self.event(process, Event::Woken);
+                }
+            }
         }
     }
 

@@ -70,12 +70,21 @@ pub struct Link {
     pub queues: [[Queue; 3]; 2],
     /// For each direction: true from an overflow of the op queue until the queue has drained.
     pub suspended: [bool; 2],
+    /// For each end: true while its writers do not wait for the other end, which is silent.
+    pub skips: [bool; 2],
 }
 
 impl Link {
     /// Opens a new link at both ends.
     pub fn new(generation: u64, ends: [usize; 2]) -> Link {
-        Link { generation, ends, up: [true; 2], queues: Default::default(), suspended: [false; 2] }
+        Link {
+            generation,
+            ends,
+            up: [true; 2],
+            queues: Default::default(),
+            suspended: [false; 2],
+            skips: [false; 2],
+        }
     }
 
     /// Returns the index of the end that belongs to `process`.

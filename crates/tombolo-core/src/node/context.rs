@@ -15,6 +15,7 @@ use crate::members::{MemberState, Members};
 use crate::message::Message;
 use crate::sync::Aim;
 use crate::time::Millis;
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
@@ -106,19 +107,26 @@ impl<T: Tables> Context<T> {
 
     /// Removes a link. Returns false if there was none.
     pub(super) fn unlink(&mut self, now: Millis, peer: &NodeId) -> bool {
+        let was_silent = self.links.silent().any(|silent| silent == peer.incarnation());
         let was_up = self.links.remove(now, peer.incarnation());
         if was_up {
             self.join.forget(peer.incarnation());
             self.clocks.unlinked(peer.incarnation());
-            self.paths.unlinked(peer, now);
+            self.paths.unlinked(peer, now, was_silent);
+            self.spread_doubts();
             self.wake_all();
         }
         was_up
     }
 
+    /// The peers that no writer waits for: their links keep breaking, or they are silent.
+    fn doubted(&self) -> BTreeSet<Incarnation> {
+        self.paths.skipped().chain(self.links.silent()).collect()
+    }
+
     /// Tells all tables which peers no writer waits for.
     pub(super) fn spread_doubts(&self) {
-        let doubted = self.paths.doubted();
+        let doubted = self.doubted();
         for id in self.catalog.ids() {
             self.catalog.with(id, |table| table.set_doubted(doubted.clone()));
         }
@@ -134,7 +142,7 @@ impl<T: Tables> Context<T> {
     ) -> Arc<[TableId]> {
         let fragments = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
         for id in fragments.iter().copied().rev() {
-            self.catalog.with(id, |table| table.set_doubted(self.paths.doubted()));
+            self.catalog.with(id, |table| table.set_doubted(self.doubted()));
             self.catalog.show_owners(id, &self.members);
             self.declare_to_all(id);
         }

@@ -42,6 +42,16 @@ pub enum Event {
         /// The peer.
         from: Incarnation,
     },
+    /// A linked peer has stopped answering, or is heard again. No writer waits for a silent peer
+    /// (rule 13). The silence ends with the link.
+    Silent {
+        /// The peer.
+        peer: Incarnation,
+        /// False if the peer is heard again.
+        is_silent: bool,
+    },
+    /// This process has paused. Links that end now say nothing about the network.
+    Woken,
     /// A table received ops after a gap in their sequence numbers.
     Gap {
         /// The origin of the ops.

@@ -233,7 +233,8 @@ impl Leaders {
         let Led { leadership, requests, .. } = &self.tables[&table];
         // Routes change when a peer is trusted again.
         let trusts_all = || {
-            cx.catalog.with(table, |it| replication[table].peers().all(|peer| it.is_awaited(peer)))
+            let doubted = cx.paths.doubted();
+            replication[table].peers().all(|peer| !doubted.contains(&peer))
         };
         requests.is_empty() && (!leadership.is_wanted() || trusts_all())
     }

@@ -64,7 +64,7 @@ impl<S: Store> Table<S> {
         self.peers.acked_by_all().unwrap_or_else(|| self.last_written())
     }
 
-    /// Sets the peers that no writer waits for, because links to them keep breaking.
+    /// Sets the peers that no writer waits for: they are silent, or their links keep breaking.
     pub fn set_doubted(&mut self, peers: BTreeSet<Incarnation>) {
         self.peers.set_doubted(peers);
     }

@@ -245,3 +245,21 @@ fn a_node_is_ready_as_soon_as_its_tables_are_filled() {
     node.handle(NOW, Event::Unlinked { peer: peer(), closed: false });
     assert_eq!(node.unready(NOW), []);
 }
+
+#[test]
+fn no_writer_waits_for_a_silent_peer_until_it_is_heard_or_linked_again() {
+    let mut node = begun();
+    links(&mut node, &peer());
+    let silent = |is_silent| Event::Silent { peer: peer().incarnation(), is_silent };
+    let is_awaited = |node: &Node<Memory>| {
+        node.tables().with(TableId::of("t"), |table| table.is_awaited(peer().incarnation()))
+    };
+    node.handle(NOW, silent(true));
+    assert!(!is_awaited(&node));
+    node.handle(NOW, silent(false));
+    assert!(is_awaited(&node));
+    node.handle(NOW, silent(true));
+    node.handle(NOW, Event::Unlinked { peer: peer(), closed: false });
+    links(&mut node, &peer());
+    assert!(is_awaited(&node));
+}

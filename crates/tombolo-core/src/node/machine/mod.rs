@@ -105,6 +105,11 @@ impl<T: Tables> Node<T> {
                     cx.catalog.with(*id, |table| table.hear(from, now));
                 }
             }
+            Event::Silent { peer, is_silent } => {
+                cx.links.set_silent(peer, is_silent);
+                cx.spread_doubts();
+            }
+            Event::Woken => cx.paths.forgive(),
             Event::Resumed { peer } => {
                 cx.attention.awake().iter().for_each(|id| leaders.ask_again(now, peer, *id));
             }

@@ -167,6 +167,20 @@ impl<T: Tables> Node<T> {
         self.cx.links.peers().filter(|peer| !is_synced(*peer)).collect()
     }
 
+    /// Returns true if every open table has the writes that the linked `peer` made before its
+    /// latest message. Tables that take nothing from the peer do not count.
+    pub fn is_current_with(&self, peer: Incarnation) -> bool {
+        self.cx.catalog.iter().all(|(id, known)| {
+            !known.writable
+                || known.declaration.is_strict()
+                || known.mismatches.contains_key(&peer)
+                || self.holds.has(peer, id)
+                || self.cx.is_paused(id)
+                || self.replication[id].is_synced_with(peer)
+                    && self.cx.catalog.with(id, |table| table.is_current(peer))
+        })
+    }
+
     /// The `seen` of every open table, for [`Node::drop_shared`]. After a split, a node that leaves
     /// may have writes that no other node has.
     ///
