@@ -324,7 +324,8 @@ impl NodeBuilder {
 
     /// Sets the interval between pings to each peer, from 50 ms to 1 h. Peers are pinged at least
     /// once a second regardless, except in an idle cluster of more than nine nodes, where they take
-    /// turns. The membership protocol probes a member a little more often.
+    /// turns. The membership protocol probes a member a little more often. Writers wait for a
+    /// silent peer for about 0.7 intervals, and at least 0.7 s.
     /// Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {
@@ -332,8 +333,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how long a peer may be silent before its link is closed. Writers wait that long for a
-    /// peer that is suspended or cut off. A short timeout also breaks links to nodes that were only
+    /// Sets how long a peer may be silent before its link is closed. A leader that is suspended or
+    /// cut off is replaced then. A short timeout also breaks links to nodes that were only
     /// briefly starved of CPU. Must be at least twice the [`NodeBuilder::ping_interval`].
     /// Default: 3 s.
     #[must_use]

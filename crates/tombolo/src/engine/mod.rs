@@ -11,8 +11,10 @@ mod reader;
 mod requests;
 pub(crate) mod schedule;
 mod serving;
+mod silence;
 pub(crate) mod tasks;
 mod trace;
+mod waking;
 
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;

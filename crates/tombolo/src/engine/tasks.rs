@@ -5,7 +5,7 @@ use crate::engine::linking::{accept, dial};
 use crate::engine::parts::tables::memory::Watch;
 use crate::engine::parts::tables::upkeep::Resting;
 use crate::engine::schedule::{self, give_way};
-use crate::engine::{Engine, Orders};
+use crate::engine::{Engine, Orders, silence, waking};
 use crate::mesh::pulse::Pulse;
 use crate::swim::detector::TICK;
 use std::sync::Arc;
@@ -53,6 +53,7 @@ pub(crate) fn start(
     });
     spawn(engine, |engine| dial::run(engine, orders.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
+    spawn(engine, waking::run);
     spawn(engine, run_syncs);
     spawn(engine, run_upkeep);
     engine.spawn_vital(Arc::clone(engine.links.topics()).run());
@@ -85,8 +86,9 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
     let rest = engine.links.detector().rest();
     let mut last = Instant::now();
     let mut last_fresh = last;
+    let mut silence = silence::Watch::default();
     loop {
-        schedule::next(TICK, rest, busy(&engine)).await;
+        schedule::next(TICK, rest, busy(&engine, &silence)).await;
         pulse.note_round();
         let paused = last.elapsed();
         last = Instant::now();
@@ -100,14 +102,18 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         // A reading from before a long wait for the lock would look like a jump of the clock.
         engine.handle_in(&mut engine.driver.lock(), Event::Tick { wall: wall() });
         // Writers that have waited since the last tick set their timeouts only now.
-        engine.tables.nudge_awaited();
+        let awaited = engine.tables.nudge_awaited();
+        silence.look(&engine, awaited);
         engine.mesh().batching().tick();
         engine.mesh().schedule_flush();
     }
 }
 
 /// Waits until there is something to do in a tick.
-async fn busy(engine: &Engine) {
+async fn busy(engine: &Engine, silence: &silence::Watch) {
+    if silence.is_needed() {
+        return;
+    }
     tokio::select! {
         () = engine.tables.stirred() => {}
         () = engine.tables.awaited() => {}

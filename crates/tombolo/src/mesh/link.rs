@@ -7,15 +7,17 @@ use super::in_flight::InFlight;
 use super::lane::{Flushed, Lane};
 use super::packets::Packet;
 use super::security::{Connection, Opener};
+use super::silence::Silence;
 use super::slowest::Slowest;
 use crate::clock::{steady, steady_micros};
+use crate::swim::detector::Detector;
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, Message, NodeId};
+use tombolo_core::{Incarnation, Message, Millis, NodeId};
 use tombolo_platform::net::Stream;
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
@@ -59,6 +61,7 @@ pub(crate) struct Link {
     /// True while the system's timeout of the connections is lifted.
     untimed: AtomicBool,
     pub(crate) counters: Counters,
+    pub(crate) silence: Silence,
     /// The slowest recent answer of the peer.
     pub(crate) slowest: Slowest,
     /// Window of the pieces of syncs that are on their way.
@@ -164,6 +167,7 @@ impl Link {
             excuse: Excuse::default(),
             untimed: AtomicBool::new(false),
             counters,
+            silence: Silence::default(),
             slowest: Slowest::default(),
             in_flight: InFlight::default(),
             dumps: Dumps::default(),
@@ -192,6 +196,25 @@ impl Link {
     fn outstanding_probe(&self) -> Option<u64> {
         let probed = self.counters.probed.load(Relaxed);
         (probed > self.counters.heard.load(Relaxed)).then_some(probed)
+    }
+
+    /// Pings a quiet peer to find out if it is silent. No backlog delays the control lane.
+    pub(crate) fn probe_silence(&self) {
+        if self.silence.begin_probe(self.heard(), steady()) {
+            self.push_ping(steady_micros());
+            self.flush_control();
+        }
+    }
+
+    /// Returns true if the peer was silent for too long at `then`, and has not been heard since.
+    /// This node must have read its links after `then`, or it would blame the peer for its own
+    /// pause.
+    pub(crate) fn is_silent(&self, then: Millis, detector: &Detector) -> bool {
+        self.silence.is_too_long(self.heard(), then, detector)
+    }
+
+    fn heard(&self) -> Millis {
+        Millis(self.counters.heard.load(Relaxed))
     }
 
     /// Discounts `paused` milliseconds in which this process was suspended and read nothing.
@@ -378,6 +401,7 @@ impl Link {
         let now = steady_micros();
         let sent = sent.min(now);
         self.slowest.note((now - sent) / 1_000);
+        self.silence.note_round_trip(now - sent);
         self.counters.fresh.fetch_max(sent / 1_000, Relaxed);
         if sent >= self.counters.unanswered.load(Relaxed) {
             self.counters.unanswered.store(0, Relaxed);

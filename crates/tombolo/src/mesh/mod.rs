@@ -9,8 +9,10 @@ pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod noise;
 pub(crate) mod packets;
+mod pauses;
 pub(crate) mod pulse;
 pub(crate) mod security;
+mod silence;
 mod slowest;
 pub(crate) mod throttle;
 
@@ -20,6 +22,7 @@ use excuse::Excuse;
 use lane::Flushed;
 use link::Link;
 use packets::Packet;
+use pauses::Pauses;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -75,6 +78,7 @@ pub(crate) struct Mesh {
     awake_until: AtomicU64,
     /// Names of the peers that were linked since the pulse has looked.
     newly_linked: parking_lot::Mutex<BTreeSet<String>>,
+    pauses: Pauses,
     /// True once the node has ended. Links that close after that say nothing about what the peers
     /// have.
     ended: AtomicBool,
@@ -99,6 +103,7 @@ impl Mesh {
 
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::Release);
+        self.pauses.end();
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -110,6 +115,11 @@ impl Mesh {
     #[inline]
     pub(crate) fn has_stalled(&self, now: Millis) -> bool {
         (1..now.0).contains(&self.awake_until.load(Ordering::Relaxed))
+    }
+
+    #[inline]
+    pub(crate) fn pauses(&self) -> &Pauses {
+        &self.pauses
     }
 
     /// Notes that one end of `link` is busy. For `span`, its late answers break no link and end no
@@ -162,6 +172,7 @@ impl Mesh {
 
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         let mut links = self.links().as_ref().clone();
+        self.pauses.note_lost(link.incarnation);
         links.retain(|other| !Arc::ptr_eq(other, link));
         self.links.store(Arc::new(links));
     }

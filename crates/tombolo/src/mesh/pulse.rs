@@ -5,7 +5,8 @@
 //! the peers. It stops with the process, so a frozen node is silent.
 //!
 //! By its own late beat the thread also notices that the process has stood still. The node then
-//! executes nothing as a leader until it knows whether the others have replaced it.
+//! executes nothing as a leader until it knows whether the others have replaced it. A shorter
+//! pause cannot cost the lead, but leaves the node behind: see [`super::pauses`].
 
 use super::Mesh;
 use super::excuse::LONGEST;
@@ -29,6 +30,8 @@ const ASKS_EVERY: Duration = Duration::from_millis(10);
 pub(crate) struct Pulse {
     /// Time of the last [`Pulse::note_round`], by the steady clock.
     round: Arc<AtomicU64>,
+    mesh: Arc<Mesh>,
+    detector: Detector,
     _alive: oneshot::Sender<Infallible>,
 }
 
@@ -38,11 +41,12 @@ impl Pulse {
         let round = Arc::new(AtomicU64::new(steady().0));
         let (alive, mut ended) = oneshot::channel();
         mesh.awake_until.store(steady().plus(millis(detector.longest_stall())).0, Relaxed);
-        let pulse = Pulse { round: Arc::clone(&round), _alive: alive };
+        let pulse =
+            Pulse { round: Arc::clone(&round), mesh: Arc::clone(&mesh), detector, _alive: alive };
         task::spawn_thread("tombolo-pulse", move || {
             let mut peers = BTreeSet::new();
             while task::block_for(detector.beat(), &mut ended).is_none() {
-                let stalled = Duration::from_millis(steady().since(Millis(round.load(Relaxed))));
+                let stalled = time_since(&round);
                 beat(&mesh, &detector, stalled);
                 // A node that was busy for too long has told its peers nothing, like a frozen one.
                 if stalled >= LONGEST {
@@ -54,7 +58,7 @@ impl Pulse {
                 let now = steady();
                 if mesh.has_stalled(now) {
                     peers.extend(linked);
-                    hear_from(&mesh, &detector, peers.clone());
+                    hear_from(&mesh, &detector, &round, peers.clone());
                 } else {
                     peers = linked;
                     mesh.awake_until.store(now.plus(millis(detector.longest_stall())).0, Relaxed);
@@ -66,15 +70,21 @@ impl Pulse {
 
     /// Notes that the node's tasks run, and get the node's lock.
     pub(crate) fn note_round(&self) {
-        self.round.store(steady().0, Relaxed);
+        let now = steady();
+        self.round.store(now.0, Relaxed);
+        self.mesh.pauses.note_sign(now, self.detector.longest_pause());
     }
+}
+
+fn time_since(round: &AtomicU64) -> Duration {
+    Duration::from_millis(steady().since(Millis(round.load(Relaxed))))
 }
 
 /// Ends a stall once each of `peers` has answered a ping, or after the silence timeout.
 ///
 /// An answer on an old link shows that the peer has not given this node up. One on a new link comes
 /// after the peer's declarations, so the tables then wait for its lease.
-fn hear_from(mesh: &Mesh, detector: &Detector, mut peers: BTreeSet<String>) {
+fn hear_from(mesh: &Mesh, detector: &Detector, round: &AtomicU64, mut peers: BTreeSet<String>) {
     let woken = steady();
     tracing::warn!("this process has stood still; it leads again once it has heard its peers");
     let mut ends = woken;
@@ -84,6 +94,7 @@ fn hear_from(mesh: &Mesh, detector: &Detector, mut peers: BTreeSet<String>) {
             mesh.flush_data(&link);
         }
         task::sleep(ASKS_EVERY);
+        beat(mesh, detector, time_since(round));
         ends = steady();
         let has_answered = |link: Arc<Link>| link.counters.fresh.load(Relaxed) >= woken.0;
         peers.retain(|name| !mesh.named(name).is_some_and(has_answered));
@@ -98,6 +109,9 @@ fn beat(mesh: &Mesh, detector: &Detector, stalled: Duration) {
     let applying = links.iter().filter(|link| link.counters.applying.load(Relaxed));
     let longest = applying.map(|link| link.data_silence()).fold(stalled, Duration::max);
     let is_busy = (detector.busy_after()..LONGEST).contains(&longest);
+    if is_busy {
+        mesh.pauses.note_sign(steady(), detector.longest_pause());
+    }
     for link in links.iter() {
         if is_busy {
             mesh.excuse(link, detector.silence_timeout);

@@ -6,6 +6,7 @@ pub(crate) mod health;
 mod leaving;
 mod majority;
 mod only_copy;
+mod pauses;
 #[cfg(test)]
 mod tests;
 mod topics;

@@ -54,6 +54,9 @@ pub(crate) fn missing(engine: &Engine) -> Vec<String> {
     if unready.len() > LISTED {
         texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
     }
+    if engine.mesh().pauses().is_behind(crate::clock::steady()) {
+        texts.push("the process has paused, and is catching up with its peers".to_owned());
+    }
     if texts.is_empty() { required_tables(engine) } else { texts }
 }
 

@@ -62,12 +62,28 @@ impl Detector {
 
     /// Returns the interval at which a busy node says so.
     pub(crate) fn beat(&self) -> Duration {
-        self.ping_interval / 2
+        (self.ping_interval / 10).max(TICK / 2)
     }
 
     /// Returns the time that one step must hold up a node before the node counts as busy.
     pub(crate) fn busy_after(&self) -> Duration {
-        self.beat().max(2 * TICK)
+        (self.ping_interval * 35 / 100).max(2 * TICK)
+    }
+
+    /// Returns the longest time without a sign of life after which a node is not behind.
+    pub(crate) fn longest_pause(&self) -> Duration {
+        self.ping_interval.max(CLOCKS) * 6 / 10
+    }
+
+    /// Returns the time for which writers wait for the answer to a probe, beside the way there and
+    /// back. It exceeds the longest pause, so a frozen peer knows if it may have been skipped.
+    pub(crate) fn writers_patience(&self) -> Duration {
+        self.longest_pause() * 21 / 20
+    }
+
+    /// Returns the longest time for which a node catches up after a pause, before it serves.
+    pub(crate) fn longest_catch_up(&self) -> Duration {
+        5 * self.silence_timeout
     }
 
     /// Returns the time in which a probe must be answered. For a peer that is probed in every
@@ -112,6 +128,16 @@ impl Detector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_busy_node_says_so_before_it_counts_as_paused_and_that_before_it_is_skipped() {
+        for ping in [50, 200, 1_000, 3_600_000].map(Duration::from_millis) {
+            let detector = Detector { ping_interval: ping, ..Detector::default() };
+            assert!(detector.rest().max(TICK) < detector.busy_after());
+            assert!(detector.busy_after() + 2 * detector.beat() < detector.longest_pause());
+            assert!(detector.longest_pause() < detector.writers_patience());
+        }
+    }
 
     #[test]
     fn times_that_break_healthy_links_are_refused() {

@@ -134,7 +134,7 @@ fn call_node(node: &Node) {
     each!(node.bag_with::<u32, u32>("bag", Declaration { kind: Kind::Bag, ..plain() }));
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
     each!(node.wait_for_members(9, SHORT), node.subscribe("news"), node.admin().save("t"));
-    each!(node.capture(&node.raw_tables()), node.backup(None));
+    each!(node.capture(&node.raw_tables()), node.backup(None), node.wait_while_behind());
     let backup = block_on(node.backup(Some("t"))).into_iter().flatten();
     let file: Vec<u8> = backup.flatten().flatten().collect();
     let mut restore = node.restore(options(false, false));

@@ -3,7 +3,7 @@
 mod backlog;
 pub(super) mod input;
 
-use crate::clock::millis;
+use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::engine::schedule::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
@@ -135,6 +135,9 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
                     continue;
                 }
                 Frame::Ping { sent } => {
+                    // A peer that has paused serves clients once it has the answer. So writers
+                    // must wait for it again by then.
+                    engine.judge_silence(link, steady());
                     link.say_fresh(sent);
                     answers = true;
                     continue;

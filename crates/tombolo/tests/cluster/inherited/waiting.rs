@@ -2,7 +2,7 @@
 
 use super::freezing::{Freezer, freezable};
 use super::{assert_read, write};
-use crate::common::{PATIENCE, cluster, equal, start, tables, until, whole};
+use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo::raw::RawTable;
@@ -18,7 +18,10 @@ fn wait(table: &RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Wait
 
 /// Starts three nodes with the table `t`. The last one can be frozen.
 async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
-    let first = start("n1", &[]).await;
+    // With this interval the writers of n1 wait for a frozen peer for as long as a test needs.
+    let rarely = Duration::from_secs(30);
+    let first = builder("n1").ping_interval(rarely).silence_timeout(2 * rarely);
+    let first = first.start().await.unwrap();
     let second = start("n2", &[&first]).await;
     let (third, freezer) = freezable("n3", &[&first]).await;
     let nodes = vec![first, second, third];
@@ -80,7 +83,7 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_writer_stops_waiting_for_a_silent_peer_once_the_peer_counts_as_gone() {
+async fn a_writer_stops_waiting_for_a_silent_peer() {
     let (nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
     let receipt = tables[1].insert(b"k", b"v", None).unwrap();

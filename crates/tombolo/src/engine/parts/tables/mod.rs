@@ -153,9 +153,12 @@ impl Tables {
         self.lists.awaited.filled().await;
     }
 
-    /// Lets the writers that have waited since the last call set their timeouts.
-    pub(in crate::engine) fn nudge_awaited(&self) {
-        self.with_ids(&self.lists.awaited.take()).iter().for_each(|table| table.acks().nudge());
+    /// Lets the writers that have waited since the last call set their timeouts. Returns their
+    /// tables.
+    pub(in crate::engine) fn nudge_awaited(&self) -> Vec<Arc<SharedTable>> {
+        let tables = self.with_ids(&self.lists.awaited.take());
+        tables.iter().for_each(|table| table.acks().nudge());
+        tables
     }
 
     /// Waits until a table has collections to clean.
