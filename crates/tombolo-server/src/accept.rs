@@ -1,14 +1,42 @@
-//! Failures to accept connections of clients.
+//! Accepting connections of clients: their backlog, and failures.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
+use tokio::task::coop::has_budget_remaining;
 use tokio::time::Instant;
+use tombolo_platform::current;
 
 /// Pause after a failure, because the next attempt would fail at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Time after which a lasting failure is logged again.
 const LOG_AGAIN: Duration = Duration::from_secs(30);
+
+/// The connections that wait at a port. After a pause of the process there may be thousands, and
+/// the last is as old as the first.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    /// The steady time since which the backlog has not been empty.
+    found: Option<Duration>,
+}
+
+impl Backlog {
+    /// Waits for `accept`. Also returns the steady time at which the backlog was found.
+    pub(crate) async fn take<T>(&mut self, accept: impl Future<Output = T>) -> (T, Duration) {
+        let mut accept = pin!(accept);
+        poll_fn(|context| {
+            let polled = accept.as_mut().poll(context);
+            // A task that has used up its turn is also told to wait.
+            if polled.is_pending() && has_budget_remaining() {
+                self.found = None;
+            }
+            polled.map(|accepted| (accepted, *self.found.get_or_insert_with(|| current().steady())))
+        })
+        .await
+    }
+}
 
 /// Accept failures of one listener. The usual cause is a lack of file descriptors, which ends when
 /// other connections close.

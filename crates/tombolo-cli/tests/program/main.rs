@@ -14,6 +14,7 @@ mod import;
 mod membership;
 mod operate;
 mod overload;
+mod pauses;
 mod ready;
 mod revoking;
 mod serve;

@@ -84,6 +84,8 @@ pub(super) async fn serve(
             .layer(middleware::from_fn_with_state(budget, budget::count))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(Peer(peer)))
+            // After a pause of the process, a request runs only if its client is still there.
+            .layer(Extension(stream.clone()))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), idle::keep));
         let tls = tls.clone();
         let shutdown = shutdown.clone();

@@ -13,7 +13,11 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tombolo::Node;
+use tombolo_platform::current;
+use tombolo_platform::net::Stream;
 use tombolo_redis::acl::User;
+use tombolo_redis::spec::READ;
 
 use super::idle::Connection;
 use super::response::ApiError;
@@ -73,6 +77,20 @@ impl ApiState {
     }
 }
 
+/// Waits while the node is behind after a pause. Fails if the client has left during the pause.
+async fn outlast_pause(node: &Node, stream: Option<Stream>) -> Result<(), ApiError> {
+    let now = current().steady();
+    if !node.may_have_delayed(now, now) {
+        return Ok(());
+    }
+    node.wait_while_behind().await;
+    if stream.is_some_and(|stream| stream.has_input_ended()) {
+        let error = "the client left while the node was paused; nothing was done";
+        return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, error.to_owned()));
+    }
+    Ok(())
+}
+
 /// Refuses requests that the rules do not allow.
 pub(super) async fn check(
     State((state, needs)): State<(Arc<ApiState>, Needs)>,
@@ -81,6 +99,13 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = matches!(needs, Needs::Nothing);
+    let reads_records = matches!(needs, Needs::Command(spec) if spec.has(READ));
+    if reads_records || !is_public && request.method() == Method::POST {
+        let stream = request.extensions().get::<Stream>().cloned();
+        if let Err(refusal) = outlast_pause(&state.node, stream).await {
+            return refusal.into_response();
+        }
+    }
     // Asked before the users are read, which may become known in between.
     let is_joining = !is_public && !state.users.are_known();
     let identified = (!is_public).then(|| state.identify(&request, peer.ip()));

@@ -59,7 +59,7 @@ use self::connection::Connection;
 use self::own_tables::keep_saved;
 use self::sentinel::Sentinel;
 use self::shared::Shared;
-use crate::accept::Failures;
+use crate::accept::{Backlog, Failures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::socket::Socket;
 
@@ -144,6 +144,7 @@ async fn listen(
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&shared))));
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
+    let mut backlog = Backlog::default();
     let mut commands = 0;
     let mut events = shared.node.events();
     let mut generation = shared.users.refresh();
@@ -167,19 +168,24 @@ async fn listen(
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}
-            accepted = listeners.accept() => match accepted {
-                Ok(accepted) => admit(accepted, &shared, &shutdown, &mut connections),
+            (accepted, found) = backlog.take(listeners.accept()) => match accepted {
+                Ok(accepted) => admit(accepted, found, &shared, &shutdown, &mut connections),
                 Err(error) => failures.pause(&error).await,
             },
         }
     }
     // New clients are refused from here on, while the connected ones finish.
     drop((listeners, watching));
+    drain(connections).await;
+    Ok(())
+}
+
+/// Waits for the connections to end, and aborts those that outlast the grace period.
+async fn drain(mut connections: TaskSet<()>) {
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(GRACE, drained).await.is_err() {
         connections.shutdown().await;
     }
-    Ok(())
 }
 
 struct Listeners {
@@ -259,6 +265,7 @@ async fn open_default(
 
 fn admit(
     Accepted { stream, is_sentinel }: Accepted,
+    found: Duration,
     shared: &Arc<Shared>,
     shutdown: &CancellationToken,
     connections: &mut TaskSet<()>,
@@ -294,7 +301,7 @@ fn admit(
     // token.
     let stop = shutdown.child_token();
     let task = connections.spawn(in_order(async move {
-        if let Err(error) = serve(stream, shared, client, &stop).await {
+        if let Err(error) = serve(stream, found, shared, client, &stop).await {
             tracing::debug!(%error, id = entry.id, "a Redis connection failed");
         }
         // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
@@ -306,6 +313,7 @@ fn admit(
 
 async fn serve(
     stream: Stream,
+    found: Duration,
     shared: Arc<Shared>,
     client: Arc<ClientInfo>,
     stop: &CancellationToken,
@@ -313,7 +321,7 @@ async fn serve(
     let opening = Socket::open(stream, shared.settings.tls.as_ref(), NEEDS_TLS);
     // A client that never finishes its TLS handshake must not hold up the end of the server.
     match stop.run_until_cancelled(opening).await {
-        Some(socket) => Connection::new(socket?, shared, client).run(stop).await,
+        Some(socket) => Connection::new(socket?, found, shared, client).run(stop).await,
         None => Ok(()),
     }
 }

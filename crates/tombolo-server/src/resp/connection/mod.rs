@@ -6,6 +6,7 @@ mod output;
 mod read_buffer;
 mod stall;
 mod waiting;
+mod waking;
 
 use std::future::poll_fn;
 use std::io;
@@ -57,6 +58,8 @@ pub(crate) struct Connection {
     unfinished: Stall,
     /// True if input has arrived during a write, and no command was executed since.
     has_read_ahead: bool,
+    /// The steady time at which the input that has not run yet was first seen.
+    found: Option<Duration>,
     /// Deadline for the authentication.
     login: Option<Instant>,
     /// Number of further commands that travel to the leader alone, because it has refused them
@@ -91,7 +94,13 @@ enum BatchEnd {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: Socket, shared: Arc<Shared>, client: Arc<ClientInfo>) -> Connection {
+    /// Creates a connection that was `found` in the backlog of its port at that steady time.
+    pub(crate) fn new(
+        stream: Socket,
+        found: Duration,
+        shared: Arc<Shared>,
+        client: Arc<ClientInfo>,
+    ) -> Connection {
         let settings = &shared.settings;
         let limits = Limits {
             bulk: settings.max_bulk,
@@ -106,6 +115,7 @@ impl Connection {
             reply: Reply::default(),
             unfinished: Stall::default(),
             has_read_ahead: false,
+            found: Some(found),
             login: None,
             singly: 0,
             pinned: None,
@@ -222,6 +232,10 @@ impl Connection {
         // A connection whose last command was slow waits for its turn, too.
         self.session.give_way().await;
         loop {
+            if self.is_delayed() {
+                // Boxed, so that idle connections have no room for it.
+                Box::pin(self.outlast_pause()).await?;
+            }
             let end = match self.execute() {
                 BatchEnd::Yield => {
                     self.hold()?;
@@ -249,7 +263,10 @@ impl Connection {
             }
             self.send().await?;
             match end {
-                BatchEnd::Drained => return Ok(true),
+                BatchEnd::Drained => {
+                    self.found.take_if(|_| self.read_buffer.is_empty());
+                    return Ok(true);
+                }
                 BatchEnd::Close => return Ok(false),
                 _ => {}
             }

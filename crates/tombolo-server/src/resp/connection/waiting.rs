@@ -18,7 +18,6 @@ use crate::resp::commands::row::Later;
 use crate::resp::data::{Pace, Pop, execute_long, read_answer};
 use crate::resp::dispatch;
 use crate::resp::dispatch::{Pipeline, Results, Sent, Step};
-use crate::resp::export::Pieces;
 use crate::resp::session::Session;
 use crate::resp::shared::Blocked;
 
@@ -33,6 +32,9 @@ impl Connection {
         let mut pop = None;
         let mut blocked = None;
         loop {
+            if !matches!(step, Step::Done) && self.is_delayed() {
+                self.outlast_pause().await?;
+            }
             let args = self.parser.args(self.read_buffer.unread());
             // A blocking command joins the line before it asks the leader, so it misses no element
             // that comes while the answer is on its way.
@@ -89,15 +91,14 @@ impl Connection {
                 (Step::Waits(run), _) => self.unless_left(run).await?,
             };
         }
-        if let Some(pieces) = self.session.export.pieces.take() {
-            self.send_export(pieces).await?;
-        }
+        self.send_export().await?;
         self.end(size, true);
         Ok(())
     }
 
-    /// Sends the file that SYNC has begun, with nothing in between. The connection closes then.
-    async fn send_export(&mut self, mut pieces: Pieces) -> io::Result<()> {
+    /// Sends the file if SYNC has begun one, with nothing in between. The connection closes then.
+    async fn send_export(&mut self) -> io::Result<()> {
+        let Some(mut pieces) = self.session.export.pieces.take() else { return Ok(()) };
         self.send().await?;
         while let Some(piece) = pieces.recv().await {
             let args = self.parser.args(self.read_buffer.unread());
@@ -198,6 +199,9 @@ impl Connection {
         };
         session.meter.restart();
         self.hold()?;
+        if self.is_delayed() {
+            self.outlast_pause().await?;
+        }
         Ok(result)
     }
 

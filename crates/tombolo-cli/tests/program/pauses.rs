@@ -1,0 +1,119 @@
+//! A process that is suspended harms nobody (rule 13).
+
+use std::io::{BufReader, Write};
+use std::net::TcpStream;
+
+use rustix::process::Signal;
+use tombolo_cli::client::{Batch, Reply};
+
+use crate::common::{Node, PATIENCE, trio, wait_until, wait_until_equal, wait_until_whole};
+
+/// Flags with which no link ends during a test.
+const LINKS_LAST: [&str; 4] = ["--silence-timeout", "10m", "--suspicion-timeout", "10m"];
+
+fn ok() -> Reply {
+    Reply::Simple("OK".into())
+}
+
+fn bulk(text: &str) -> Reply {
+    Reply::Bulk(Some(text.into()))
+}
+
+/// A connection whose replies are read later, or never.
+struct Caller(BufReader<TcpStream>);
+
+impl Caller {
+    /// Connects without a word, so that the node may be suspended.
+    fn new(node: &Node) -> Caller {
+        let stream = TcpStream::connect(node.resp()).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        Caller(BufReader::new(stream))
+    }
+
+    /// Connects, and waits until the node serves the connection.
+    fn served(node: &Node) -> Caller {
+        let mut caller = Caller::new(node).send(&["PING"]);
+        caller.reply();
+        caller
+    }
+
+    fn send(mut self, lines: &[&str]) -> Caller {
+        for line in lines {
+            self.0.get_mut().write_all(Batch::of(line.split(' ')).bytes()).unwrap();
+        }
+        self
+    }
+
+    fn reply(&mut self) -> Reply {
+        Reply::read(&mut self.0).unwrap()
+    }
+}
+
+/// Writes on the two other nodes while `nodes[2]` is suspended, and reads there as it wakes.
+/// `meanwhile` runs before the writes.
+fn read_while_waking(nodes: &[Node; 3], meanwhile: impl FnOnce()) {
+    assert_eq!(nodes[0].call(&["MSET", "a", "old", "b", "old"]), ok());
+    let early = Caller::served(&nodes[2]);
+    nodes[2].process.signal(Signal::STOP);
+    meanwhile();
+    assert_eq!(nodes[0].call(&["SET", "a", "new"]), ok());
+    assert_eq!(nodes[1].call(&["SET", "b", "new"]), ok());
+    let readers = [early, Caller::new(&nodes[2])].map(|it| it.send(&["GET a", "GET b"]));
+    nodes[2].process.signal(Signal::CONT);
+    for mut reader in readers {
+        assert_eq!([reader.reply(), reader.reply()], [bulk("new"), bulk("new")]);
+    }
+}
+
+#[test]
+fn writers_skip_a_suspended_follower_that_stays_linked_and_it_shows_their_writes() {
+    let nodes = trio(&LINKS_LAST);
+    read_while_waking(&nodes, || {});
+    nodes[0].process.wait_for_output("writers wait for it");
+    assert!(!nodes[0].process.output().contains("nothing was heard"));
+}
+
+#[test]
+fn a_follower_that_was_given_up_syncs_before_it_answers() {
+    let nodes = trio(&[]);
+    let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
+    read_while_waking(&nodes, || {
+        wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
+    });
+}
+
+#[test]
+fn a_node_that_wakes_serves_while_another_stays_suspended() {
+    let nodes = trio(&LINKS_LAST);
+    nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
+    assert_eq!(nodes[0].call(&["SET", "k", "v"]), ok());
+    nodes[1].process.signal(Signal::CONT);
+    assert_eq!(nodes[1].call(&["GET", "k"]), bulk("v"));
+}
+
+#[test]
+fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
+    let nodes = trio(&LINKS_LAST);
+    let blocked = Caller::served(&nodes[2]).send(&["BLPOP jobs 0"]);
+    wait_until("it is blocked", || {
+        let info = nodes[2].call(&["INFO", "clients"]);
+        matches!(info, Reply::Bulk(Some(text)) if text.contains("blocked_clients:1"))
+    });
+    let [single, transaction, patient] = [(); 3].map(|()| Caller::served(&nodes[2]));
+    nodes[2].process.signal(Signal::STOP);
+    // The reply comes once the node is skipped, so it has surely stopped by then.
+    assert_eq!(nodes[0].call(&["RPUSH", "others", "x"]), Reply::Integer(1));
+    drop(blocked);
+    drop(single.send(&["SET state old"]));
+    drop(transaction.send(&["MULTI", "SET state old", "LPOP jobs", "EXEC"]));
+    drop(Caller::new(&nodes[2]).send(&["SET state old", "LPOP jobs"]));
+    let mut patient = patient.send(&["INCR count"]);
+    assert_eq!(nodes[0].call(&["SET", "state", "new"]), ok());
+    assert_eq!(nodes[0].call(&["RPUSH", "jobs", "j"]), Reply::Integer(1));
+    nodes[2].process.signal(Signal::CONT);
+    assert_eq!(patient.reply(), Reply::Integer(1));
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_eq!(nodes[2].call(&["GET", "state"]), bulk("new"));
+    assert_eq!(nodes[2].call(&["LLEN", "jobs"]), Reply::Integer(1));
+}
