@@ -56,7 +56,7 @@ pub struct Writer<'w, 'r, S> {
     pub neighbours: &'w dyn Neighbours,
     /// The receiver of the ops.
     pub outbox: &'w mut dyn Outbox,
-    /// The cluster time.
+    /// The time of the table.
     pub now: Millis,
     /// The shortage of the node's memory.
     pub pressure: Pressure,
@@ -295,9 +295,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         };
         if rules.has_collections && !strings.clone().all(|(key, _)| is_plain(key)) {
             let mut transaction = self.begin();
+            let shown = expires.map(|at| rules.clock_offset.shown(at));
             for (key, value) in strings {
                 match value {
-                    Some(value) => transaction.put(key, value, expires.map(crate::time::moment))?,
+                    Some(value) => transaction.put(key, value, shown)?,
                     None => drop(transaction.delete(key)?),
                 }
             }

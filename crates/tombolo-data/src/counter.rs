@@ -4,7 +4,6 @@
 
 use crate::encoding::{CollectionType, PartKey, Total};
 use crate::error::TransactionError;
-use crate::time::millis_at;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
 
@@ -93,7 +92,7 @@ impl Transaction<'_> {
         let sums = found.filter(|found| found.of() == Some(CollectionType::Counter));
         // Increments must expire with the string that they are added to. The first one must not
         // expire with an earlier collection, even if another island renews that.
-        let deadline = expires.map(millis_at);
+        let deadline = self.stored_expiry(expires);
         let lifetime = found.and_then(|found| found.lifetime());
         let covered = lifetime.and_then(|it| it.expires()).filter(|at| self.start.now < *at);
         if covered != deadline || sums.is_none() && lifetime.is_some() {

@@ -56,7 +56,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         if transaction.is_reserved(key) {
             return Err(TransactionError::Reserved);
         }
-        let before = Members::new(of, None, transaction.start.now);
+        let before = Members::new(of, None, transaction.start.now, transaction.offset());
         let state = State::Read;
         let mut editor = Editor {
             transaction,
@@ -74,6 +74,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     fn read(&mut self, lagging: Option<CollectionType>) -> Done {
         let of = self.before.of();
         let now = self.transaction.start.now;
+        let offset = self.transaction.offset();
         // Release the members first, so that the transaction's copy can change in place.
         self.before.found = None;
         self.earlier = None;
@@ -83,7 +84,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.transaction.earn_for(self.key, found.as_deref());
         self.earlier = found.clone().filter(|found| found.of().is_none());
         let members = |string: Option<EntryRef<'_>>| {
-            show(string, found, now, |value| members_of(value, of, now))
+            show(string, found, now, offset, |value| members_of(value, of, now, offset))
         };
         self.before = self.transaction.record(self.key, members)?;
         self.before.meter.clone_from(&self.transaction.meter);
@@ -115,10 +116,12 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.read_if(State::Stale)?;
         self.transaction.charge(0, self.key.len() + name.len())?;
         let part = self.part(name);
+        let offset = self.transaction.offset();
         if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
             part.encode(&mut writes.scratch);
             if let Some(written) = writes.pending(&writes.scratch) {
-                let member = written.map(|entry| Member::new(self.before.of(), name, entry));
+                let member = written
+                    .map(|entry| Member::new(self.before.of(), name, entry).with_offset(offset));
                 return Ok(member.filter(|member| self.before.shows(*member)));
             }
         }

@@ -5,7 +5,6 @@ use crate::editor::Editor;
 use crate::encoding::{CollectionType, Total};
 use crate::error::TransactionError;
 use crate::records::Member;
-use crate::time::millis_at;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
 
@@ -40,7 +39,7 @@ impl HashMut<'_, '_> {
         value: &[u8],
         expires: Option<SystemTime>,
     ) -> Done<bool> {
-        self.0.insert(field, value, expires.map(millis_at))
+        self.0.insert(field, value, self.0.transaction.stored_expiry(expires))
     }
 
     /// Removes a field. Returns true if it was there.
@@ -50,7 +49,7 @@ impl HashMut<'_, '_> {
 
     /// Sets or clears the expiry of a field, if it is there. A time that has passed removes it.
     pub fn set_expiry(&mut self, field: &[u8], expires: Option<SystemTime>) -> Done {
-        let expires = expires.map(millis_at);
+        let expires = self.0.transaction.stored_expiry(expires);
         let has_passed = expires.is_some_and(|at| at <= self.0.transaction.start.now);
         if has_passed || self.0.get(field)?.is_none() {
             return self.0.remove(field).map(drop);

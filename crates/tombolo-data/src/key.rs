@@ -6,7 +6,6 @@ use crate::encoding::{CollectionType, Lifetime, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
 use crate::records::Collection;
-use crate::time::millis_at;
 use crate::transaction::Transaction;
 use crate::value::Value;
 use crate::writes::Kind;
@@ -114,7 +113,7 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn set_expiry(&mut self, key: &[u8], expires: Option<SystemTime>) -> Done {
-        self.set_deadline(key, expires.map(millis_at))
+        self.set_deadline(key, self.stored_expiry(expires))
     }
 
     fn set_deadline(&mut self, key: &[u8], deadline: Option<Millis>) -> Done {

@@ -53,7 +53,7 @@ impl Keyspace {
         self.rules
     }
 
-    /// Applies the rules of an altered declaration.
+    /// Applies the rules of an altered declaration, or with another clock offset.
     pub fn adopt(&mut self, rules: Rules) {
         self.rules = rules;
         // The candidates were chosen by the old policy.

@@ -5,7 +5,7 @@ use crate::encoding::{CollectionType, Extents};
 use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::ORDERED;
 use crate::records::{Collection, Member};
-use crate::time::moment;
+use crate::time::ClockOffset;
 use std::{borrow::Cow, fmt, iter, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::Millis;
 
@@ -18,6 +18,7 @@ pub struct Members {
     /// The collection, if it has members.
     pub(crate) found: Option<Arc<dyn Collection>>,
     now: Millis,
+    offset: ClockOffset,
     /// The meter of the transaction that has read the members.
     pub(crate) meter: Option<Meter>,
 }
@@ -29,15 +30,20 @@ impl fmt::Debug for Members {
 }
 
 impl Members {
-    pub(crate) fn new(of: CollectionType, found: Option<Arc<dyn Collection>>, now: Millis) -> Self {
+    pub(crate) fn new(
+        of: CollectionType,
+        found: Option<Arc<dyn Collection>>,
+        now: Millis,
+        offset: ClockOffset,
+    ) -> Self {
         debug_assert!(found.as_ref().is_none_or(|found| found.of() == Some(of)));
         debug_assert_ne!(of, CollectionType::Counter, "readers see a counter as a string");
-        Members { of, found, now, meter: None }
+        Members { of, found, now, offset, meter: None }
     }
 
     /// The members of a missing key.
     pub fn none(of: CollectionType) -> Members {
-        Members::new(of, None, Millis(0))
+        Members::new(of, None, Millis(0), ClockOffset::NONE)
     }
 
     /// The type of the collection.
@@ -62,7 +68,7 @@ impl Members {
 
     /// The expiry of the whole collection.
     pub fn expires(&self) -> Option<SystemTime> {
-        self.deadline().map(moment)
+        self.deadline().map(|at| self.offset.shown(at))
     }
 
     pub(crate) fn deadline(&self) -> Option<Millis> {
@@ -73,7 +79,7 @@ impl Members {
     /// The member with this name, unless its own expiry has passed.
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
-        found.filter(|member| self.shows(*member) && self.visits(member))
+        self.visit(found.filter(|member| self.shows(*member))?)
     }
 
     /// Charges work. Returns false if the meter has halted.
@@ -82,10 +88,11 @@ impl Members {
         self.meter.as_ref().is_none_or(|meter| meter.take(units, bytes))
     }
 
-    /// Charges for a member that a caller gets. Returns false if the meter has halted.
+    /// Charges for a stored member, and returns it for a caller. `None` if the meter has halted.
     #[inline]
-    fn visits(&self, member: &Member<'_>) -> bool {
-        self.charge(VISIT, member.name().len() + member.value().len())
+    fn visit<'m>(&self, member: Member<'m>) -> Option<Member<'m>> {
+        let goes_on = self.charge(VISIT, member.name().len() + member.value().len());
+        goes_on.then(|| member.with_offset(self.offset))
     }
 
     /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
@@ -123,7 +130,7 @@ impl Members {
     ) -> (usize, impl Iterator<Item = Member<'m>> + use<'m>) {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, 0));
         let (count, all) = found.map(|found| found.filed(number, from, to)).unzip();
-        (count.unwrap_or(0), all.into_iter().flatten().take_while(|member| self.visits(member)))
+        (count.unwrap_or(0), all.into_iter().flatten().map_while(|member| self.visit(member)))
     }
 
     /// The members with these ranks, in the order in which Redis lists them. Ranks count expired
@@ -150,13 +157,13 @@ impl Members {
     /// The members with these ranks in the store's index.
     fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_> {
         let all = self.found.as_ref().map(|found| found.range(ranks)).into_iter().flatten();
-        all.take_while(|member| self.visits(member))
+        all.map_while(|member| self.visit(member))
     }
 
     /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let all = self.found.as_ref().map(|found| found.range_back(ranks)).into_iter().flatten();
-        all.take_while(|member| self.visits(member))
+        all.map_while(|member| self.visit(member))
     }
 
     /// All members in their order, without fields that have expired.
@@ -178,7 +185,9 @@ impl Members {
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };
         found.scan(cursor, count, &mut |member| {
-            if self.shows(member) && self.visits(&member) {
+            if self.shows(member)
+                && let Some(member) = self.visit(member)
+            {
                 see(member);
             }
         })

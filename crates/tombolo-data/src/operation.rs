@@ -5,7 +5,6 @@ use crate::encoding::StreamId;
 use crate::error::TransactionError;
 use crate::list::End;
 use crate::stream::{GroupMut, Keep, NewId, StreamEntry};
-use crate::time::moment;
 use crate::transaction::Transaction;
 use crate::value::Value;
 use serde::{Deserialize, Serialize};
@@ -218,7 +217,7 @@ impl Transaction<'_> {
             }
             Expiry::In(ttl) => {
                 let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-                Some(moment(self.start.now.plus(millis)))
+                Some(self.offset().shown(self.start.now.plus(millis)))
             }
             Expiry::At(at) => Some(at),
         }

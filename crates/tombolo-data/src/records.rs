@@ -2,7 +2,7 @@
 
 use crate::encoding::{CollectionType, Extents, Lifetime, PartKey, Tally};
 use crate::error::TransactionError;
-use crate::time::moment;
+use crate::time::ClockOffset;
 use crate::usage::Usage;
 use std::{borrow::Cow, ops::Range, sync::Arc, time::SystemTime};
 use tombolo_core::{Entry, EntryRef, Millis};
@@ -229,6 +229,8 @@ pub struct Member<'a> {
     value: &'a [u8],
     pub(crate) expires: Option<Millis>,
     pub(crate) position: u64,
+    /// The offset of the table's time. The store knows none: [`Members`](crate::Members) sets it.
+    pub(crate) offset: ClockOffset,
 }
 
 impl<'a> Member<'a> {
@@ -236,7 +238,7 @@ impl<'a> Member<'a> {
     #[inline]
     pub fn new(of: CollectionType, name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
         let (position, value) = of.split(entry.value.unwrap_or_default());
-        Member { name, value, expires: entry.expires, position }
+        Member { name, value, expires: entry.expires, position, offset: ClockOffset::NONE }
     }
 
     /// The field, or the member itself. For an element of a list, bytes that identify it.
@@ -259,7 +261,12 @@ impl<'a> Member<'a> {
 
     /// The expiry of a field.
     pub fn expires(self) -> Option<SystemTime> {
-        self.expires.map(moment)
+        self.expires.map(|at| self.offset.shown(at))
+    }
+
+    #[inline]
+    pub(crate) fn with_offset(self, offset: ClockOffset) -> Member<'a> {
+        Member { offset, ..self }
     }
 
     pub(crate) fn is_visible(self, now: Millis) -> bool {

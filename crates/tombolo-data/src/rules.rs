@@ -1,9 +1,10 @@
 //! The conditions under which a table is written.
 
+use crate::time::ClockOffset;
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Consistency, Declaration, Evict, Millis};
 
-/// The part of a table's declaration that transactions obey.
+/// The settings of a table that transactions obey. Most come from its declaration.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// True if the table can have collections and counters.
@@ -15,6 +16,8 @@ pub struct Rules {
     pub is_ordered: bool,
     /// True if the writes come from a log. Such a table is ordered too.
     pub is_strict: bool,
+    /// The offset of the table's time. The log of a strict table sets it.
+    pub clock_offset: ClockOffset,
     /// Time to live of values without an expiry of their own, in milliseconds.
     pub ttl: Option<u64>,
     /// The keys that may be deleted to make room.
@@ -31,6 +34,7 @@ impl Rules {
             has_function: false,
             is_ordered: declaration.consistency != Consistency::Eventual,
             is_strict: declaration.is_strict(),
+            clock_offset: ClockOffset::NONE,
             ttl: declaration.ttl_millis(),
             evict: declaration.evict,
             max_bytes: declaration.max_memory.map_or(usize::MAX, |bytes| bytes as usize),

@@ -1,12 +1,12 @@
 //! Keys as a backup holds them: type, value and expiry, and nothing of the records behind them.
 //!
 //! A key is saved in pieces. A string or a small collection is one piece; a large collection is
-//! several, in the order of its members.
+//! several, in the order of its members. All times in a piece are cluster times.
 
 use crate::editor::Editor;
 use crate::encoding::CollectionType;
 use crate::encoding::stream::is_name;
-use crate::encoding::stream::{RunId, copied};
+use crate::encoding::stream::{RunId, copied, with_times};
 use crate::error::TransactionError;
 use crate::list::End;
 use crate::members::Members;
@@ -15,6 +15,7 @@ use crate::time::{millis_at, moment};
 use crate::transaction::Transaction;
 use crate::value::Value;
 use serde::{Deserialize, Serialize, Serializer};
+use std::borrow::Cow;
 use std::time::SystemTime;
 use tombolo_core::Millis;
 
@@ -66,8 +67,8 @@ enum Type {
 struct Item<'a> {
     #[serde(serialize_with = "in_one")]
     name: &'a [u8],
-    #[serde(serialize_with = "in_one")]
-    value: &'a [u8],
+    #[serde(borrow, serialize_with = "in_one")]
+    value: Cow<'a, [u8]>,
     expires: Option<u64>,
 }
 
@@ -119,7 +120,11 @@ impl Remaining {
 
     fn item<'m>(&self, member: Member<'m>) -> Item<'m> {
         let name = if self.of == Type::List { &[] } else { member.name() };
-        Item { name, value: member.value(), expires: millis(member.expires()) }
+        let value = match self.of {
+            Type::Stream => with_times(name, member.value(), |at| member.offset.to_cluster(at)),
+            _ => member.value().into(),
+        };
+        Item { name, value, expires: millis(member.expires()) }
     }
 }
 
@@ -209,12 +214,12 @@ impl<'a> Piece<'a> {
         if self.is_first {
             transaction.delete(key)?;
         }
-        let now = transaction.start.now;
+        let now = transaction.cluster_millis();
         let mut items = self.items().iter().filter(|item| !has_passed(item.expires, now));
         match of {
             Type::Hash => {
                 let mut hash = transaction.hash_mut(key)?;
-                items.try_for_each(|it| hash.insert(it.name, it.value, time(it.expires)).map(drop))
+                items.try_for_each(|it| hash.insert(it.name, &it.value, time(it.expires)).map(drop))
             }
             Type::Set => {
                 let mut set = transaction.set_mut(key)?;
@@ -225,12 +230,14 @@ impl<'a> Piece<'a> {
                 items.try_for_each(|it| set.insert(it.name, it.score().unwrap_or(0.0)).map(drop))
             }
             Type::List => {
-                transaction.list_mut(key)?.push(End::Right, items.map(|it| it.value)).map(drop)
+                transaction.list_mut(key)?.push(End::Right, items.map(|it| &*it.value)).map(drop)
             }
             Type::Stream => {
+                let offset = transaction.offset();
                 let mut stream = Editor::open(transaction, key, CollectionType::Stream)?;
                 items.try_for_each(|item| {
-                    let (name, value) = copied(item.name, item.value, RESTORED);
+                    let stored = with_times(item.name, &item.value, |at| offset.to_table(at));
+                    let (name, value) = copied(item.name, &stored, RESTORED);
                     stream.put(&name, &value, None)
                 })
             }
@@ -243,7 +250,7 @@ impl<'a> Piece<'a> {
 
 impl Item<'_> {
     fn score(&self) -> Option<f64> {
-        Some(f64::from_be_bytes(self.value.try_into().ok()?)).filter(|score| !score.is_nan())
+        Some(f64::from_be_bytes(self.value[..].try_into().ok()?)).filter(|score| !score.is_nan())
     }
 }
 
@@ -327,7 +334,7 @@ impl Comparison {
         let mut rank = remaining.rank;
         let mut held = remaining.items().inspect(|(next, _)| rank = *next);
         let is_restored = |item: &Item<'_>, held: Item<'_>| {
-            let (name, value) = copied(item.name, item.value, RESTORED);
+            let (name, value) = copied(item.name, &item.value, RESTORED);
             held.name == name && held.value == value
         };
         let is_stream = piece.of() == Some(Type::Stream);

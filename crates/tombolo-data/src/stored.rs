@@ -3,6 +3,7 @@
 use crate::encoding::{CollectionType, PartKey, Role};
 use crate::error::TransactionError;
 use crate::records::{Collection, Records};
+use crate::time::ClockOffset;
 use crate::transaction::Transaction;
 use crate::value::{Value, show};
 use crate::writes::Kind;
@@ -33,7 +34,8 @@ pub fn fold(
             return;
         }
     }
-    show(part.is_none().then_some(entry), found, now, |value| {
+    // An entry has the table's time, so the offset does not matter.
+    show(part.is_none().then_some(entry), found, now, ClockOffset::NONE, |value| {
         if let Value::String(text) = value {
             see(key, text.into());
         }
@@ -77,7 +79,8 @@ pub fn value<R>(
     string: Option<EntryRef<'_>>,
     collection: Option<Arc<dyn Collection>>,
     now: Millis,
+    offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
-    show(string, collection, now, look)
+    show(string, collection, now, offset, look)
 }

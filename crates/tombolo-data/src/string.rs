@@ -2,7 +2,6 @@
 
 use crate::error::TransactionError;
 use crate::meter::WRITE;
-use crate::time::millis_at;
 use crate::transaction::Transaction;
 use crate::value::{Text, Value};
 use crate::writes::Kind;
@@ -69,7 +68,7 @@ impl Transaction<'_> {
             return Err(TransactionError::Reserved);
         }
         self.check_members(key)?;
-        self.write(key, Kind::Put(None), value, expires.map(millis_at))?;
+        self.write(key, Kind::Put(None), value, self.stored_expiry(expires))?;
         self.make_way_for_string(key, expires.is_none())
     }
 

@@ -134,7 +134,7 @@ impl<'a> Subject<'a> {
         of.split(stored).1
     }
 
-    /// Returns the expiry that this value of a lifetime's record sets.
+    /// Returns the expiry that this value of a lifetime's record sets, in the table's time.
     pub fn expiry(self, value: &[u8]) -> Option<SystemTime> {
         let lifetime = Lifetime::parse(value).filter(|_| self.aspect == Aspect::Lifetime)?;
         lifetime.expires().map(moment)

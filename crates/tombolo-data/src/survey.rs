@@ -15,7 +15,7 @@ impl Transaction<'_> {
             let current = self.records.collection(found.key(), now);
             let of = current.as_ref().and_then(|current| current.of());
             if let Some(of) = of.filter(|of| *of != CollectionType::Counter) {
-                see(found.key(), Members::new(of, current, now));
+                see(found.key(), Members::new(of, current, now, self.offset()));
             }
         })
     }

@@ -8,7 +8,7 @@ use crate::meter::{Meter, WRITE};
 use crate::reads::Reads;
 use crate::records::{Collection, Records};
 use crate::rules::Rules;
-use crate::time::moment;
+use crate::time::ClockOffset;
 use crate::writes::{Kind, Writes};
 use std::{collections::BTreeSet, fmt, mem, sync::Arc, time::SystemTime};
 use tombolo_core::{Entry, EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
@@ -273,10 +273,28 @@ impl<'a> Transaction<'a> {
         self.writes.as_ref().map_or(0, |writes| writes.iter().len())
     }
 
-    /// Returns the time of the transaction, in whole milliseconds.
+    /// Returns the time of the transaction as a cluster time, in whole milliseconds.
     #[inline]
     pub fn now(&self) -> SystemTime {
-        moment(self.start.now)
+        self.offset().shown(self.start.now)
+    }
+
+    /// Returns the offset between the times of users and those of the records.
+    #[inline]
+    pub(crate) fn offset(&self) -> ClockOffset {
+        self.start.rules.clock_offset
+    }
+
+    /// Returns [`Transaction::now`] in milliseconds.
+    #[inline]
+    pub(crate) fn cluster_millis(&self) -> Millis {
+        self.offset().to_cluster(self.start.now)
+    }
+
+    /// Converts an expiry that a user gives to the time of the table.
+    #[inline]
+    pub(crate) fn stored_expiry(&self, expires: Option<SystemTime>) -> Option<Millis> {
+        expires.map(|at| self.offset().stored(at))
     }
 
     /// Returns true if the table can have hashes, sets, sorted sets, lists and streams.

@@ -8,7 +8,7 @@ use crate::error::TransactionError;
 use crate::members::Members;
 use crate::meter::{LOOKUP, Meter};
 use crate::records::Collection;
-use crate::time::moment;
+use crate::time::ClockOffset;
 use crate::transaction::Transaction;
 use std::{sync::Arc, time::SystemTime};
 use tombolo_core::{EntryRef, Millis};
@@ -34,19 +34,22 @@ pub enum Value<'a> {
 
 /// A string with its expiry.
 #[derive(Clone, Copy, Debug)]
-pub struct Text<'a>(EntryRef<'a>);
+pub struct Text<'a> {
+    entry: EntryRef<'a>,
+    offset: ClockOffset,
+}
 
 impl<'a> Text<'a> {
     /// The bytes of the string.
     #[inline]
     pub fn bytes(self) -> &'a [u8] {
-        self.0.value.unwrap_or_default()
+        self.entry.value.unwrap_or_default()
     }
 
     /// The expiry of the string.
     #[inline]
     pub fn expires(self) -> Option<SystemTime> {
-        self.0.expires.map(moment)
+        self.entry.expires.map(|at| self.offset.shown(at))
     }
 }
 
@@ -54,7 +57,7 @@ impl<'a> From<Text<'a>> for EntryRef<'a> {
     /// Returns the string as an entry. That of a counter has the dot and stamp of its latest write.
     #[inline]
     fn from(text: Text<'a>) -> EntryRef<'a> {
-        text.0
+        text.entry
     }
 }
 
@@ -117,23 +120,24 @@ pub(crate) fn show<R>(
     string: Option<EntryRef<'_>>,
     found: Option<Arc<dyn Collection>>,
     now: Millis,
+    offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
     let shown = |found: &Arc<dyn Collection>| {
         found.of().filter(|of| Some(*of) == shown_type(&**found, string.is_some()))
     };
     let Some((of, found)) = found.and_then(|found| Some((shown(&found)?, found))) else {
-        return look(string.map_or(Value::Missing, |entry| Value::String(Text(entry))));
+        return look(string.map_or(Value::Missing, |entry| Value::String(Text { entry, offset })));
     };
     let value = match of {
-        CollectionType::Counter => return show_counter(string, &*found, now, look),
+        CollectionType::Counter => return show_counter(string, &*found, now, offset, look),
         CollectionType::Hash => Value::Hash,
         CollectionType::Set => Value::Set,
         CollectionType::SortedSet => Value::SortedSet,
         CollectionType::List => Value::List,
         CollectionType::Stream => Value::Stream,
     };
-    look(value(Members::new(of, Some(found), now)))
+    look(value(Members::new(of, Some(found), now, offset)))
 }
 
 /// Calls `look` with the value that was set last, plus all increments since.
@@ -141,6 +145,7 @@ fn show_counter<R>(
     base: Option<EntryRef<'_>>,
     found: &dyn Collection,
     now: Millis,
+    offset: ClockOffset,
     look: impl FnOnce(Value<'_>) -> R,
 ) -> R {
     let mut total = Total::default();
@@ -153,7 +158,8 @@ fn show_counter<R>(
     let digits = total.added_to(base.and_then(|base| base.value));
     let deadline = || found.lifetime()?.expires().filter(|at| now < *at);
     let expires = base.map_or_else(deadline, |base| base.expires);
-    look(Value::String(Text(EntryRef { value: Some(&digits), expires, ..newest })))
+    let entry = EntryRef { value: Some(&digits), expires, ..newest };
+    look(Value::String(Text { entry, offset }))
 }
 
 impl Transaction<'_> {
@@ -182,13 +188,15 @@ impl Transaction<'_> {
             return look(Value::Missing);
         }
         let now = self.start.now;
+        let offset = self.offset();
         let found = self.collection(key);
         self.earn_for(key, found.as_deref());
         // The lookup borrows the whole transaction.
         let meter = self.meter.take();
         let look =
             |value: Value<'_>| (value.is_missing(), look(value.charged_to(meter.as_ref(), used)));
-        let (is_missing, result) = self.record(key, |string| show(string, found, now, look));
+        let (is_missing, result) =
+            self.record(key, |string| show(string, found, now, offset, look));
         self.meter = meter;
         self.hits += u64::from(!is_missing);
         self.misses += u64::from(is_missing);
@@ -222,7 +230,8 @@ impl Transaction<'_> {
     /// [`TransactionError::WrongType`] if the key holds another type than `of`.
     pub fn members(&mut self, key: &[u8], of: CollectionType) -> Result<Members, TransactionError> {
         let now = self.start.now;
-        self.value(key, |value| members_of(value, of, now))
+        let offset = self.offset();
+        self.value(key, |value| members_of(value, of, now, offset))
     }
 }
 
@@ -231,9 +240,10 @@ pub(crate) fn members_of(
     value: Value<'_>,
     of: CollectionType,
     now: Millis,
+    offset: ClockOffset,
 ) -> Result<Members, TransactionError> {
     if value.is_missing() {
-        return Ok(Members::new(of, None, now));
+        return Ok(Members::new(of, None, now, offset));
     }
     value.members().filter(|members| members.of() == of).ok_or(TransactionError::WrongType)
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use tombolo_core::{Millis, TableId};
 use tombolo_data::saved::{self, Saving};
-use tombolo_data::time::millis_at;
+use tombolo_data::time::{ClockOffset, millis_at};
 use tombolo_data::{Transaction, Value};
 use tombolo_store::{Capture, Grain};
 
@@ -41,7 +41,9 @@ impl World {
         if let Some(captured) = backup.capture.next() {
             let Backup { capture, at, saved, .. } = &mut backup;
             let captured = captured.expect("the capture has no limit");
-            capture.show(captured, *at, |key, value| saved.push((key.into(), pieces(key, value))));
+            capture.show(captured, *at, ClockOffset::NONE, |key, value| {
+                saved.push((key.into(), pieces(key, value)))
+            });
             self.disks.backups.insert((process, id), backup);
             return;
         }

@@ -16,6 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tombolo_core::{EntryRef, Millis, Stamp};
 use tombolo_data::encoding::{PartKey, RESERVED};
+use tombolo_data::time::ClockOffset;
 use tombolo_data::{Collection as _, Value, stored};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -135,10 +136,17 @@ impl Iterator for Capture {
 impl Capture {
     /// Passes what readers saw of `captured` at the time `now` to `see`: keys with their values.
     /// With [`Grain::Keys`] that is one key at most. With [`Grain::Records`] all are strings.
-    pub fn show(&self, captured: Captured, now: Millis, mut see: impl FnMut(&[u8], Value<'_>)) {
+    /// `offset` is that of the table's time.
+    pub fn show(
+        &self,
+        captured: Captured,
+        now: Millis,
+        offset: ClockOffset,
+        mut see: impl FnMut(&[u8], Value<'_>),
+    ) {
         let look = self.records.lens.look(|| now);
         let mut show = |key: &[u8], string: Option<EntryRef<'_>>, found| {
-            stored::value(string, found, now, |value| {
+            stored::value(string, found, now, offset, |value| {
                 if !value.is_missing() {
                     see(key, value);
                 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{ClusterClock, Millis};
 use tombolo_platform::current;
 
-pub(crate) use tombolo_data::time::{after_epoch, millis_at, moment};
+pub(crate) use tombolo_data::time::{ClockOffset, after_epoch, millis_at, moment};
 
 /// Returns the cluster time, in whole milliseconds. A record's expiry is compared with it. The
 /// cluster time does not follow a jump of this machine's clock, as long as a node of this process

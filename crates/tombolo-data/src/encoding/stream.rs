@@ -12,6 +12,8 @@
 use super::batch::Batch;
 use super::id::StreamId;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use tombolo_core::Millis;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The kinds of a stream's records, in their order.
@@ -119,6 +121,21 @@ pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8
     copy
 }
 
+/// Returns the value of a record, with each time in it passed through `convert`.
+pub(crate) fn with_times<'v>(
+    name: &[u8],
+    value: &'v [u8],
+    convert: impl Fn(Millis) -> Millis,
+) -> Cow<'v, [u8]> {
+    if Section::Consumers.has(name) {
+        return encode(&decode::<Times>(value).converted(convert), Vec::new()).into();
+    }
+    if Section::Deliveries.has(name) {
+        return encode(&decode::<Delivery<'_>>(value).converted(convert), Vec::new()).into();
+    }
+    value.into()
+}
+
 /// The entries that one writer has added, whose ids ascend. Only that writer changes the record, so
 /// two islands never write different values to it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -214,11 +231,19 @@ pub(crate) struct Gap {
     pub(crate) last: StreamId,
 }
 
-/// The last attempt and the last success of a consumer, in milliseconds since the Unix epoch.
+/// The last attempt and the last success of a consumer, in milliseconds of the table's time.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Times {
     pub(crate) seen: u64,
     pub(crate) active: Option<u64>,
+}
+
+impl Times {
+    /// Returns the times, each passed through `convert`.
+    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> Times {
+        let active = self.active.map(|at| convert(Millis(at)).0);
+        Times { seen: convert(Millis(self.seen)).0, active }
+    }
 }
 
 /// The last delivery of an entry that was not acknowledged.
@@ -228,6 +253,13 @@ pub(crate) struct Delivery<'a> {
     pub(crate) consumer: &'a [u8],
     pub(crate) time: u64,
     pub(crate) count: u64,
+}
+
+impl Delivery<'_> {
+    /// Returns the delivery, with its time passed through `convert`.
+    pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> Self {
+        Delivery { time: convert(Millis(self.time)).0, ..self }
+    }
 }
 
 /// Appends a value to `bytes`.

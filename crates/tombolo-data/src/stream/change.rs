@@ -161,7 +161,8 @@ impl StreamMut<'_, '_> {
     }
 
     fn new_id(&self, id: NewId) -> Option<StreamId> {
-        let Start { now, has_forgotten, .. } = self.editor.transaction.start;
+        let now = self.editor.transaction.cluster_millis();
+        let has_forgotten = self.editor.transaction.start.has_forgotten;
         let may_be_split = !self.is_only_writer() || has_forgotten;
         let tag = may_be_split.then(|| xxh3_64(&self.writer()) as u32 | 1 << 31);
         let last = self.head.last;

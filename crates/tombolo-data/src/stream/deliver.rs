@@ -5,8 +5,9 @@ use super::gaps::note_gap;
 use super::group::{Consumer, Counts, Pending};
 use super::read::{Stream, StreamEntry};
 use crate::encoding::StreamId;
-use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times, decode};
+use crate::encoding::stream::{Delivery, Gap, Mark, Progress, RunId, Section, Times};
 use crate::error::TransactionError;
+use tombolo_core::Millis;
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -80,8 +81,13 @@ impl GroupMut<'_, '_, '_> {
         self.stream.stream()
     }
 
+    /// Returns the cluster time of the transaction, which [`Pending`] and [`Consumer`] go by.
     fn now(&self) -> u64 {
-        self.stream.editor.transaction.start.now.0
+        self.stream.editor.transaction.cluster_millis().0
+    }
+
+    fn to_table(&self, at: Millis) -> Millis {
+        self.stream.editor.transaction.offset().to_table(at)
     }
 
     /// Makes the group deliver the entries after the id `after`. Pending entries stay.
@@ -232,15 +238,16 @@ impl GroupMut<'_, '_, '_> {
     /// Returns the time of a pending entry's last delivery, and the number of its deliveries.
     pub fn last_delivery(&mut self, id: StreamId) -> Done<Option<(u64, u64)>> {
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
-        let delivery = self.stream.editor.get(&name)?.map(|it| decode::<Delivery<'_>>(it.value()));
-        Ok(delivery.map(|it| (it.time, it.count)))
+        let pending = self.stream.editor.get(&name)?.map(Pending::of);
+        Ok(pending.map(|it| (it.delivered, it.deliveries)))
     }
 
     /// Makes an entry pending, in place of an earlier delivery. Does not create the consumer.
     pub fn set_pending(&mut self, pending: Pending<'_>) -> Done {
         let Pending { id, consumer, delivered: time, deliveries: count } = pending;
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
-        self.stream.put(&name, &Delivery { consumer, time, count })
+        let stored = Delivery { consumer, time, count }.converted(|at| self.to_table(at));
+        self.stream.put(&name, &stored)
     }
 
     /// Notes that a consumer has tried to get entries, and creates it if it is new.
@@ -268,7 +275,8 @@ impl GroupMut<'_, '_, '_> {
 
     /// Writes a consumer, in place of one with its name.
     pub fn set_consumer(&mut self, Consumer { name, seen, active }: Consumer<'_>) -> Done {
-        self.stream.put(&Section::Consumers.name_in(self.name, name), &Times { seen, active })
+        let stored = Times { seen, active }.converted(|at| self.to_table(at));
+        self.stream.put(&Section::Consumers.name_in(self.name, name), &stored)
     }
 
     /// Removes a consumer, and ends its deliveries. Returns their number, if it was there.
@@ -283,8 +291,10 @@ impl GroupMut<'_, '_, '_> {
         Ok((was_there || ended > 0).then_some(ended))
     }
 
+    /// Returns the times of a consumer as cluster times.
     fn times(&mut self, consumer: &[u8]) -> Done<Option<Times>> {
         let name = Section::Consumers.name_in(self.name, consumer);
-        Ok(self.stream.editor.get(&name)?.map(|record| decode(record.value())))
+        let found = self.stream.editor.get(&name)?.map(Consumer::of);
+        Ok(found.map(|Consumer { seen, active, .. }| Times { seen, active }))
     }
 }

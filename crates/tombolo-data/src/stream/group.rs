@@ -44,8 +44,10 @@ pub struct Pending<'a> {
 }
 
 impl<'a> Pending<'a> {
-    fn of(record: Member<'a>) -> Pending<'a> {
-        let Delivery { consumer, time, count } = decode(record.value());
+    pub(super) fn of(record: Member<'a>) -> Pending<'a> {
+        let stored: Delivery<'_> = decode(record.value());
+        let Delivery { consumer, time, count } =
+            stored.converted(|at| record.offset.to_cluster(at));
         Pending {
             id: StreamId::ending(record.name()),
             consumer,
@@ -56,8 +58,9 @@ impl<'a> Pending<'a> {
 }
 
 impl<'a> Consumer<'a> {
-    fn of(record: Member<'a>) -> Consumer<'a> {
-        let Times { seen, active } = decode(record.value());
+    pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
+        let stored: Times = decode(record.value());
+        let Times { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
         Consumer { name: Section::split(record.name()).1, seen, active }
     }
 }

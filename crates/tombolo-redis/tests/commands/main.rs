@@ -8,6 +8,7 @@ mod expiries;
 mod files;
 mod keys;
 mod metering;
+mod offsets;
 mod order;
 mod removals;
 mod restoring;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
     Answer, Call, CommandTable, Ended, Executed, Header, Notes, execute,
@@ -93,6 +94,11 @@ impl Database {
             meter: None,
             writes: 0,
         }
+    }
+
+    /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.
+    pub fn set_clock_offset(&mut self, millis: i64) {
+        self.keyspace.adopt(Rules { clock_offset: ClockOffset(millis), ..self.keyspace.rules() });
     }
 
     fn commit<R>(&mut self, run: impl FnOnce(&mut Transaction<'_>) -> R) -> (R, bool) {

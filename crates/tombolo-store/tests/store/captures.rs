@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{Stamp, Store};
 use tombolo_data::encoding::PartKey;
+use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
 use tombolo_store::{Capture, Captured, Grain, Order, Overrun};
 
@@ -28,7 +29,7 @@ fn begin(writer: &mut Writer, grain: Grain, room: usize) -> Capture {
 /// Adds what a capture has yielded to `content`, which must not have it yet.
 fn add(capture: &Capture, captured: Captured, content: &mut Content) {
     let mut add = |key: Vec<u8>, value: &[u8]| assert_eq!(content.insert(key, value.into()), None);
-    capture.show(captured, NOW, |key, value| match value {
+    capture.show(captured, NOW, ClockOffset::NONE, |key, value| match value {
         Value::String(text) => add(key.into(), text.bytes()),
         list => {
             for element in list.members().unwrap().iter() {

@@ -1,5 +1,6 @@
 //! Tables as they were at one moment, read while writers go on.
 
+use crate::clock::ClockOffset;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::node::Node;
@@ -60,6 +61,7 @@ pub struct TableCapture {
     capture: Capture,
     /// The time of the table when the capture began.
     at: Millis,
+    offset: ClockOffset,
 }
 
 debug_as!(TableCapture, capture, table: capture.name);
@@ -73,7 +75,7 @@ impl TableCapture {
     pub fn step(&mut self, see: impl FnMut(&[u8], Value<'_>)) -> Result<bool, BackupError> {
         let Some(captured) = self.capture.next() else { return Ok(false) };
         let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
-        self.capture.show(captured, self.at, see);
+        self.capture.show(captured, self.at, self.offset, see);
         Ok(true)
     }
 }
@@ -113,7 +115,7 @@ impl Node {
             .map_err(|part| BackupError::CatchingUp { table: part.name().to_owned() })?;
         let begun = |(part, capture): (&SharedTable, Capture)| {
             let at = if part.is_strict() { part.now() } else { now };
-            TableCapture { name: part.name().to_owned(), capture, at }
+            TableCapture { name: part.name().to_owned(), capture, at, offset: part.clock_offset() }
         };
         Ok(parts.into_iter().zip(captures).map(begun).collect())
     }

@@ -1,6 +1,7 @@
 //! The steps of a strict table's log under its lock.
 
 use super::SharedTable;
+use crate::clock::ClockOffset;
 use tombolo_core::{Installed, Millis, RequestId};
 use tombolo_data::{Entry, Misplaced, NewEntry, Position, Records};
 
@@ -17,6 +18,15 @@ impl SharedTable {
     /// Returns the time for the next entry.
     pub(crate) fn next_logged_time(&self) -> Millis {
         self.time.next()
+    }
+
+    /// Sets the milliseconds by which the table's time is ahead of the cluster time. Takes the
+    /// table's lock. A transaction that has begun keeps the offset that it began with.
+    pub(crate) fn set_clock_offset(&self, millis: i64) {
+        assert!(self.is_strict(), "only a strict table has a time of its own");
+        let mut machine = self.machine.lock();
+        self.declared.set_clock_offset(ClockOffset(millis));
+        machine.keyspace().adopt(self.rules());
     }
 
     /// Returns true if the next entry would make a key expire, or one is still to be freed.

@@ -19,7 +19,7 @@ pub(crate) use write::Execution;
 
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
-use crate::clock::{now, steady};
+use crate::clock::{ClockOffset, now, steady};
 use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::model::receipt::Receipt;
@@ -203,6 +203,13 @@ impl SharedTable {
         self.time.logged().unwrap_or_else(now)
     }
 
+    /// Returns the offset of [`SharedTable::now`] and of the stored times from the cluster time.
+    #[inline]
+    pub(crate) fn clock_offset(&self) -> ClockOffset {
+        // Reads of other tables do not pay for loading the rules.
+        if self.is_strict() { self.rules().clock_offset } else { ClockOffset::NONE }
+    }
+
     /// See [`RawTable::reloads`](crate::raw::RawTable::reloads).
     pub(crate) fn reloads(&self) -> u64 {
         self.time.reloads()
@@ -248,8 +255,8 @@ impl SharedTable {
     pub(crate) fn adopt(&self, declaration: &Declaration, epochs: Epochs) {
         let mut machine = self.machine.lock();
         machine.table_mut().adopt(declaration, epochs);
-        machine.keyspace().adopt(rules(declaration));
         self.declared.alter(self.name(), declaration, &self.common.functions, &self.records);
+        machine.keyspace().adopt(self.rules());
         self.note_if_cache(&mut machine);
     }
 

@@ -42,11 +42,18 @@ impl Declared {
         functions: &Arc<Functions>,
         records: &Reader,
     ) {
-        self.rules.store(Arc::new(rules(declaration)));
+        let clock_offset = self.rules().clock_offset;
+        self.rules.store(Arc::new(Rules { clock_offset, ..rules(declaration) }));
         let before = self.declaration.swap(Arc::new(declaration.clone()));
         debug_assert_eq!(before.kind, declaration.kind, "no alteration changes the kind");
         debug_assert_eq!(before.is_strict(), declaration.is_strict(), "a table keeps its back end");
         self.judge.store(connect(name, declaration, functions, records));
+    }
+
+    /// Sets the offset of the table's time. The caller holds the table's lock.
+    #[cfg(feature = "strict")]
+    pub(in crate::shared) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
+        self.rules.store(Arc::new(Rules { clock_offset, ..self.rules() }));
     }
 
     pub(in crate::shared) fn declaration(&self) -> Arc<Declaration> {
