@@ -4,6 +4,7 @@
 //! through any peer. So no link waits for the hook. Instead, the hook gets handles whose
 //! writes leave the records as they are that the member wrote after it went down.
 
+use crate::clock::ClockOffset;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{EntryRef, Incarnation, NodeId, TableId, VersionVector};
 
@@ -21,12 +22,12 @@ pub(crate) struct Guard {
 
 impl Guard {
     /// Returns true if the member may have written `entry` after it went down.
-    pub(crate) fn spares(&self, table: TableId, entry: &EntryRef<'_>) -> bool {
+    pub(crate) fn spares(&self, table: TableId, offset: ClockOffset, entry: &EntryRef<'_>) -> bool {
         let owner = entry.owner();
         // A renewal keeps the owner of its value, and the log of a strict table names no owner.
         let is_anonymous = entry.mark.original.is_some() || owner == Incarnation::LOG;
         let is_of_successor = self.successor.as_ref().is_some_and(|next| {
-            let is_later = entry.stamp.millis().0 >= next.started / 1_000;
+            let is_later = offset.to_cluster(entry.stamp.millis()).0 >= next.started / 1_000;
             owner == next.incarnation() || is_anonymous && is_later && !self.others.contains(&owner)
         });
         let is_old = self.seen.get(&table).is_some_and(|seen| seen.covers(entry.dot));

@@ -1,6 +1,6 @@
 //! Records as readers see them.
 
-use crate::clock::moment;
+use crate::clock::ClockOffset;
 use std::time::SystemTime;
 use tombolo_core::EntryRef;
 
@@ -13,9 +13,9 @@ pub struct RawRecord<'a> {
     pub expires: Option<SystemTime>,
 }
 
-/// Returns the record that an entry holds; `None` for a tombstone.
+/// Returns the record that an entry of a table with this `offset` holds; `None` for a tombstone.
 #[inline]
-pub(crate) fn record<'a>(entry: &EntryRef<'a>) -> Option<RawRecord<'a>> {
-    let expires = entry.expires.map(moment);
+pub(crate) fn record<'a>(entry: &EntryRef<'a>, offset: ClockOffset) -> Option<RawRecord<'a>> {
+    let expires = entry.expires.map(|at| offset.shown(at));
     entry.value.map(|value| RawRecord { value, expires })
 }

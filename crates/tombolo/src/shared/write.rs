@@ -157,8 +157,11 @@ impl SharedTable {
         let Some(guard) = guard.cloned() else { return };
         let records = self.records.clone();
         let table = self.id();
+        let logged = self.time.logged();
+        let offset = self.clock_offset();
         transaction.spare(move |key| {
-            records.siblings(key, now()).iter().any(|kept| guard.spares(table, &kept.entry()))
+            let siblings = records.siblings(key, logged.unwrap_or_else(now));
+            siblings.iter().any(|kept| guard.spares(table, offset, &kept.entry()))
         });
     }
 

@@ -1,7 +1,7 @@
 //! The conflict ledger, and the operations that resolve a conflict or undo a merge.
 
 use crate::callback::policy::common_expiry;
-use crate::clock::{moment, now};
+use crate::clock::moment;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::shared::SharedTable;
@@ -105,12 +105,13 @@ impl Writers<'_> {
             .and_then(|value| StreamEntry::of(subject, value))
             .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
         let value = fields.as_deref().or(value);
+        let offset = self.table.shared.clock_offset();
         KeyEvent {
             dot: self.dot(entry),
-            written: moment(entry.as_ref().original().stamp.millis()),
+            written: offset.shown(entry.as_ref().original().stamp.millis()),
             value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
             value: value.map(<[u8]>::to_vec),
-            expires: entry.expires.map(moment),
+            expires: entry.expires.map(|at| offset.shown(at)),
             outcome: entry.mark.outcome,
         }
     }
@@ -152,7 +153,7 @@ impl RawTable {
                     if bytes >= UNDECIDED_BYTES {
                         return;
                     }
-                    let siblings = machine.visible(&open.key, now());
+                    let siblings = machine.visible(&open.key, part.now());
                     bytes +=
                         siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
                     all.push(Undecided {
@@ -173,7 +174,8 @@ impl RawTable {
     /// concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
         let writers = self.writers();
-        let entries = self.part(key).with(|machine| machine.visible(key, now()));
+        let part = self.part(key);
+        let entries = part.with(|machine| machine.visible(key, part.now()));
         entries.iter().map(|entry| writers.event(key, entry)).collect()
     }
 
@@ -205,7 +207,7 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
         let part = self.part(key);
-        let siblings = part.peek(|machine| machine.visible(key, now()));
+        let siblings = part.peek(|machine| machine.visible(key, part.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
                 // In a bag the key of a record identifies its object, so another value would not
@@ -284,7 +286,7 @@ impl RawTable {
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
         let is_unchanged = || {
-            let held = part.records().siblings(key, now());
+            let held = part.records().siblings(key, part.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }

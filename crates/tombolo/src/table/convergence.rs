@@ -1,6 +1,5 @@
 //! Comparison of a table between nodes: convergence, and the keys that differ.
 
-use crate::clock::millis_at;
 use crate::table::RawTable;
 use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
@@ -115,7 +114,7 @@ impl RawTable {
     /// Calls `see` with the key and fingerprint of every live value that does not expire before
     /// `lasting`. Hidden values are included.
     fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
-        let lasting = millis_at(lasting);
+        let lasting = self.shared.clock_offset().stored(lasting);
         for part in self.parts() {
             let mut next = Some(0);
             while let Some(from) = next {

@@ -1,6 +1,5 @@
 //! Another node's copy of a table, read over the link part by part.
 
-use crate::clock::moment;
 use crate::codec::composite;
 use crate::engine::schedule::give_way;
 use crate::mesh::link::Link;
@@ -102,7 +101,8 @@ impl RawTable {
                 cursor = self.scan_while(cursor, |part, stored, entry| {
                     part.fold(stored, entry, |key, entry| {
                         let bytes = entry.value.unwrap_or_default().into();
-                        records.push((key.to_vec(), Value::new(bytes, entry.expires.map(moment))));
+                        let expires = entry.expires.map(|at| part.clock_offset().shown(at));
+                        records.push((key.to_vec(), Value::new(bytes, expires)));
                     });
                     left = left.saturating_sub(1);
                     if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -144,7 +144,7 @@ impl RawTable {
                 table: self.name().to_owned(),
             })?;
             records.extend(page.records.into_iter().map(|DumpRecord { key, value, expires }| {
-                let expires = expires.map(moment);
+                let expires = expires.map(|at| self.shared.clock_offset().shown(at));
                 (key.into_vec(), Value::new(value.into(), expires))
             }));
             // The last page has the cursor 0. A cursor that does not advance would repeat pages for

@@ -44,7 +44,7 @@ pub(crate) fn in_order(
 ) {
     // A table without fragments needs neither copies nor a comparison.
     if let [only] = parts {
-        range.walk(only, |key, entry| match record(&entry) {
+        range.walk(only, |key, entry| match record(&entry, only.clock_offset()) {
             Some(record) => see(key, record),
             None => ControlFlow::Continue(()),
         });
@@ -103,12 +103,13 @@ impl<'t> Lane<'t> {
         };
         let ahead = &mut self.ahead;
         let most = self.most;
+        let offset = self.part.clock_offset();
         let mut bytes = 0;
         // Reset below if the walk stops before the end of the range.
         self.ended = true;
         let ended = &mut self.ended;
         rest.walk(self.part, |key, entry| {
-            let Some(record) = record(&entry) else { return ControlFlow::Continue(()) };
+            let Some(record) = record(&entry, offset) else { return ControlFlow::Continue(()) };
             let value = record.value.to_vec();
             let expires = record.expires;
             bytes += key.len() + value.len();

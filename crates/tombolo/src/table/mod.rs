@@ -214,7 +214,8 @@ impl RawTable {
     /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
     /// must not wait, because the table frees no memory meanwhile.
     pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
-        self.part(key).read(key, |entry| look(entry.and_then(|entry| record(&entry))))
+        let part = self.part(key);
+        part.read(key, |entry| look(entry.and_then(|entry| record(&entry, part.clock_offset()))))
     }
 
     /// Returns the receipt of the write that readers see under `key`. It changes with every write,
@@ -233,7 +234,8 @@ impl RawTable {
     /// Returns the time that is left until `expires`.
     pub(crate) fn time_until(&self, expires: SystemTime) -> Duration {
         // The time of a strict table stands still while it is idle, and may be ahead after a jump.
-        let now = self.shared.now().max(crate::clock::now());
+        let of_table = self.shared.clock_offset().to_cluster(self.shared.now());
+        let now = of_table.max(crate::clock::now());
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
@@ -266,10 +268,11 @@ impl RawTable {
     /// # }
     /// ```
     pub fn get(&self, key: &[u8]) -> Option<Value> {
-        let kept = self.part(key).get(key)?;
+        let part = self.part(key);
+        let kept = part.get(key)?;
         let EntryRef { value, expires, .. } = kept.entry();
         value?;
-        let expires = expires.map(moment);
+        let expires = expires.map(|at| part.clock_offset().shown(at));
         Some(Value { bytes: Bytes::Kept(kept), expires })
     }
 
@@ -546,7 +549,8 @@ fn show(
     part.fold(stored, entry, |key, entry| {
         // The keys of members have no special meaning in tables without collections.
         is_shown = Subject::of(key).aspect == Aspect::String || !part.rules().has_collections;
-        record(&entry).filter(|_| is_shown).into_iter().for_each(|record| see(key, record));
+        let shown = record(&entry, part.clock_offset()).filter(|_| is_shown);
+        shown.into_iter().for_each(|record| see(key, record));
     });
     is_shown
 }

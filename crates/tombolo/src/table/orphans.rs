@@ -64,7 +64,7 @@ enum Old {
     Seen(Arc<VersionVector>),
     /// The writes that this node had before it knew a successor, and all of the ended process.
     Replaced { seen: Arc<VersionVector>, ended: Incarnation, by: Incarnation },
-    /// The writes before this time, at which this process began.
+    /// The writes before this time of the table, at which this process began.
     Before(Millis),
 }
 
@@ -154,8 +154,9 @@ impl Cleaner {
         loop {
             let seen = Arc::clone(&planner.before.seen);
             let mut plan = planner.plan(engine, self.look());
+            let began = Millis(now().0.saturating_sub(engine.life().age()));
             // A clock that is set ahead must not make later writes look older than this process.
-            start = start.min(Millis(now().0.saturating_sub(engine.life().age())));
+            start = start.min(self.part.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), Old::Before(start));
             let cause = Some(self.cause(&plan, &planner.before, &seen));
             if cause != last_cause || seen != searched && rested <= Instant::now() {
@@ -239,7 +240,10 @@ impl Cleaner {
             Some(all) => self.part.records().decide(stored, &all).unwrap_or(None),
             None => self.part.get(stored).map(|kept| kept.entry().to_entry()),
         };
-        let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref())) else { return false };
+        let offset = self.part.clock_offset();
+        let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref(), offset)) else {
+            return false;
+        };
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);

@@ -1,23 +1,33 @@
 //! Expiry times of the values that a watch has emitted, so that it can emit their deletes on time.
 
 use super::WatchEvent;
+use crate::clock::ClockOffset;
+use crate::shared::SharedTable;
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Context;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::{Instant, Sleep};
+use tombolo_core::Millis;
 use tombolo_platform::timer::sleep;
 
 /// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);
 
-/// Emitted values that have an expiry, by record key.
+/// The key and the value of the delete event to emit at an expiry.
+struct End {
+    key: Arc<[u8]>,
+    value: Arc<[u8]>,
+}
+
+/// Emitted values that have an expiry, by record key. The expiries are in the table's time, so that
+/// they stay right when its offset changes.
 pub(super) struct Deadlines {
     /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
-    by_key: HashMap<Arc<[u8]>, (SystemTime, Option<WatchEvent>)>,
-    by_time: BTreeSet<(SystemTime, Arc<[u8]>)>,
+    by_key: HashMap<Arc<[u8]>, (Millis, Option<End>)>,
+    by_time: BTreeSet<(Millis, Arc<[u8]>)>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -33,8 +43,13 @@ impl Deadlines {
     }
 
     /// Tracks an event of a record, and returns the event to emit. Returns `None` for the delete of
-    /// a value whose expiry was already emitted.
-    pub(super) fn follow(&mut self, record: &[u8], event: WatchEvent) -> Option<WatchEvent> {
+    /// a value whose expiry was already emitted. `offset` is the one that the event was made with.
+    pub(super) fn follow(
+        &mut self,
+        record: &[u8],
+        event: WatchEvent,
+        offset: ClockOffset,
+    ) -> Option<WatchEvent> {
         let mut has_ended = false;
         if let Some((record, (at, end))) = self.by_key.remove_entry(record) {
             self.by_time.remove(&(at, record));
@@ -45,10 +60,10 @@ impl Deadlines {
         | WatchEvent::Shown { key, value, expires: Some(at) }
         | WatchEvent::Conflict { key, value, expires: Some(at) } = event.clone()
         {
+            let due = offset.stored(at);
             let record: Arc<[u8]> = record.into();
-            self.by_time.insert((at, Arc::clone(&record)));
-            let end = WatchEvent::Delete { key, value, expires: Some(at) };
-            self.by_key.insert(record, (at, Some(end)));
+            self.by_time.insert((due, Arc::clone(&record)));
+            self.by_key.insert(record, (due, Some(End { key, value })));
         }
         match event {
             WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } if has_ended => None,
@@ -64,12 +79,12 @@ impl Deadlines {
     pub(super) fn next_due(
         &mut self,
         context: &mut Context<'_>,
-        now: impl Fn() -> SystemTime,
+        table: &SharedTable,
         shows: impl Fn(&[u8]) -> bool,
     ) -> Option<WatchEvent> {
         loop {
             let (at, _) = self.by_time.first()?;
-            let left = at.duration_since(now()).unwrap_or_default();
+            let left = Duration::from_millis(at.since(table.now()));
             if !left.is_zero() {
                 self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
                 if self.timer.as_mut().poll(context).is_pending() {
@@ -77,9 +92,11 @@ impl Deadlines {
                 }
                 continue;
             }
-            let (_, record) = self.by_time.pop_first()?;
+            let (due, record) = self.by_time.pop_first()?;
             if !shows(&record) {
-                return self.by_key.get_mut(&record)?.1.take();
+                let End { key, value } = self.by_key.get_mut(&record)?.1.take()?;
+                let expires = Some(table.clock_offset().shown(due));
+                return Some(WatchEvent::Delete { key, value, expires });
             }
         }
     }

@@ -4,7 +4,7 @@
 use super::content::Content;
 use super::deadlines::Deadlines;
 use super::{Cursor, WatchEvent};
-use crate::clock::moment;
+use crate::clock::ClockOffset;
 use crate::codec::composite;
 use crate::model::debug_as;
 use crate::shared::SharedTable;
@@ -247,9 +247,10 @@ impl Watch {
                 if is_silent(&place.table, &change) {
                     continue;
                 }
-                let event = shown(&place.table, &change, self.shape);
+                let offset = place.table.clock_offset();
+                let event = shown(&place.table, &change, self.shape, offset);
                 let record = counted_key(&change.key).unwrap_or(&change.key);
-                self.told.extend(follow(&mut self.deadlines, record, event));
+                self.told.extend(follow(&mut self.deadlines, record, event, offset));
                 continue;
             }
             // The hub stops delivering when the node or table ends. The remaining changes are in
@@ -270,20 +271,20 @@ impl Watch {
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
         let Watch { deadlines: Some(deadlines), places, .. } = self else { return Poll::Pending };
         let shows = |record: &[u8]| places.iter().any(|place| place.table.get(record).is_some());
-        deadlines
-            .next_due(context, || moment(places[0].table.now()), shows)
-            .map_or(Poll::Pending, Poll::Ready)
+        deadlines.next_due(context, &places[0].table, shows).map_or(Poll::Pending, Poll::Ready)
     }
 
     fn read_content(&mut self) {
         let Watch { content, places, span, told, shape, deadlines, .. } = self;
         let Some(reading) = content else { return };
         let part = |part: usize| places.get(part).map(|place| &*place.table);
+        let offset = places[0].table.clock_offset();
         let all = reading.step(part, span, |record, entry| {
             if let Some(value) = entry.value {
                 let (key, value) = named(&record.into(), value.into(), *shape);
-                let expires = entry.expires.map(moment);
-                told.extend(follow(deadlines, record, WatchEvent::Insert { key, value, expires }));
+                let expires = entry.expires.map(|at| offset.shown(at));
+                let event = WatchEvent::Insert { key, value, expires };
+                told.extend(follow(deadlines, record, event, offset));
             }
         });
         if all {
@@ -345,16 +346,17 @@ fn follow(
     deadlines: &mut Option<Deadlines>,
     record: &[u8],
     event: WatchEvent,
+    offset: ClockOffset,
 ) -> Option<WatchEvent> {
     match deadlines {
-        Some(deadlines) => deadlines.follow(record, event),
+        Some(deadlines) => deadlines.follow(record, event, offset),
         None => Some(event),
     }
 }
 
 /// Converts a change into the event that the watch emits.
-fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
-    if let Some(event) = counted(table, change) {
+fn shown(table: &SharedTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
+    if let Some(event) = counted(table, change, offset) {
         return event;
     }
     let mut seen = Some((Arc::clone(&change.value), change.expires));
@@ -372,7 +374,7 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
         return WatchEvent::Delete { key, value, expires: None };
     };
     let (key, value) = named(&change.key, value, shape);
-    let expires = expires.map(moment);
+    let expires = expires.map(|at| offset.shown(at));
     match change.kind {
         ChangeKind::Insert => WatchEvent::Insert { key, value, expires },
         ChangeKind::Update => WatchEvent::Update { key, value, expires },
@@ -384,7 +386,7 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape) -> WatchEvent {
 }
 
 /// Returns the event for a change of a number with increments. `None` for other changes.
-fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
+fn counted(table: &SharedTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
     let sums = table.records().collection(key, table.now());
@@ -395,15 +397,15 @@ fn counted(table: &SharedTable, change: &KeyChange) -> Option<WatchEvent> {
     }
     let found = table.get(key);
     let entry = found.as_ref().map(Kept::entry);
-    let shown = entry.and_then(|entry| Some((entry.value?.into(), entry.expires.map(moment))));
+    let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
     // A number is new if one record alone holds all its increments, and nobody has set it.
     let is_new = change.kind == ChangeKind::Insert
         && sums.is_some_and(|sums| sums.count() == 1)
         && table.records().get(key, || table.now()).is_none();
     let key = key.into();
-    Some(match shown {
-        Some((value, expires)) if is_new => WatchEvent::Insert { key, value, expires },
-        Some((value, expires)) => WatchEvent::Update { key, value, expires },
+    Some(match entry.and_then(|entry| entry.value).map(Arc::from) {
+        Some(value) if is_new => WatchEvent::Insert { key, value, expires },
+        Some(value) => WatchEvent::Update { key, value, expires },
         None => WatchEvent::Delete { key, value: Arc::default(), expires: None },
     })
 }
