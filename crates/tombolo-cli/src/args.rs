@@ -105,7 +105,10 @@ pub enum Command {
     /// Replaces the other islands' changes to a table by those of the asked node's island.
     Choose(AtNode<TableArgs>),
     /// Forgets a member that is down and does not come back, on all nodes.
-    Forget(AtNode<ForgetArgs>),
+    Forget(AtNode<MemberArgs>),
+    /// Takes a node out of the cluster for good: it loses its vote, stops, and is forgotten. Ask
+    /// another node.
+    Remove(AtNode<MemberArgs>),
     /// Lets strict tables go on from one node's log, after most voters are lost for good.
     /// Acknowledged writes may be lost.
     Recover(AtNode<RecoverArgs>),
@@ -442,9 +445,9 @@ pub struct TableArgs {
     pub table: String,
 }
 
-/// Options of `tombolo forget`.
+/// Options of `tombolo forget` and `tombolo remove`.
 #[derive(Args, Clone, Debug)]
-pub struct ForgetArgs {
+pub struct MemberArgs {
     /// Name of the member, as `tombolo status` shows it.
     pub member: String,
 }

@@ -17,11 +17,11 @@ pub mod exit;
 pub mod export;
 #[cfg(test)]
 mod fixtures;
-pub mod forget;
 pub mod import;
 mod interrupt;
 pub mod join;
 pub mod manual;
+pub mod members;
 pub mod misuse;
 pub mod recover;
 pub mod secret;
@@ -81,7 +81,8 @@ fn run(cli: Cli) -> Exit {
         Command::Preview(asked) => asked.run(join::preview),
         Command::Approve(asked) => asked.run(join::approve),
         Command::Choose(asked) => asked.run(join::choose),
-        Command::Forget(asked) => asked.run(forget::run),
+        Command::Forget(asked) => asked.run(members::forget),
+        Command::Remove(asked) => asked.run(members::remove),
         Command::Recover(asked) => asked.run(recover::run),
         Command::Upgrade(args) => upgrade::run(&args),
         Command::Create(asked) => asked.run(tables::create),

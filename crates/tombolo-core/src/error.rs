@@ -164,8 +164,46 @@ pub enum AdminError {
     /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),
-    /// The state of the cluster does not allow the end of an upgrade, or a recovery. The text has
-    /// the reason and the remedy.
+    /// The change needs the log of the strict tables, and this node has no majority. The text has
+    /// the reason and the remedy. The change will not be made later either.
+    #[error("{0}")]
+    NoMajority(String),
+    /// The change was sent to the named leader of the strict tables, which has not answered. Unlike
+    /// after other errors, the change may have been made, or may still be.
+    #[error("{0} has not answered, so the change may have been made; look, and repeat it if not")]
+    Uncertain(String),
+    /// The state of the cluster does not allow the end of an upgrade, a removal, or a recovery. The
+    /// text has the reason and the remedy.
     #[error("{0}")]
     Cluster(String),
+}
+
+impl Declaration {
+    /// Checks that an alteration to `wanted` keeps what the records of `table` depend on.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError`] names the first setting that cannot change.
+    pub fn check_alteration(&self, table: &str, wanted: &Declaration) -> Result<(), AdminError> {
+        wanted.check()?;
+        let table = table.into();
+        let ours = self;
+        if ours.kind != wanted.kind {
+            return Err(AdminError::Kind { table, ours: ours.kind, wanted: wanted.kind });
+        }
+        if ours.encoding != wanted.encoding {
+            return Err(AdminError::Encoding(table));
+        }
+        if ours.is_strict() != wanted.is_strict() {
+            return Err(AdminError::Strict(table));
+        }
+        if ours.fragments != wanted.fragments {
+            let ours = ours.fragments;
+            return Err(AdminError::Fragments { table, ours, wanted: wanted.fragments });
+        }
+        if ours.policy.per() != wanted.policy.per() {
+            return Err(AdminError::Per(table));
+        }
+        Ok(())
+    }
 }

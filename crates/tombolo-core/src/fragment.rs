@@ -13,6 +13,10 @@ const FRAGMENT: char = '\u{1}';
 /// Separator between a table name and a generation number.
 const GENERATION: char = '\u{2}';
 
+/// Lowest generation of a table that the log of the strict tables creates. The generations of all
+/// other tables are lower, so the two kinds never share an id (rule 17).
+pub const FIRST_LOGGED: u32 = 1 << 31;
+
 /// Longest name of a table, in bytes.
 const LONGEST: usize = 255;
 
@@ -23,7 +27,7 @@ pub fn is_table_name(name: &str) -> bool {
 
 /// Returns true if `name` is a valid internal name of a table or fragment.
 pub fn is_full_name(name: &str) -> bool {
-    is_table_name(split(name).0)
+    is_table_name(split_name(name).0)
 }
 
 /// The internal name of a fragment of the table that users call `base`.
@@ -39,7 +43,7 @@ pub fn full_name(base: &str, generation: u32, fragment: u16) -> String {
 }
 
 /// Splits an internal name into table name, generation and fragment: the inverse of [`full_name`].
-pub(crate) fn split(name: &str) -> (&str, u32, u16) {
+pub fn split_name(name: &str) -> (&str, u32, u16) {
     let (rest, fragment) = match name.rsplit_once(FRAGMENT) {
         Some((rest, number)) => (rest, number.parse().unwrap_or(0)),
         None => (name, 0),
@@ -88,14 +92,14 @@ mod tests {
         for generation in [0, 1, u32::MAX] {
             for fragment in [0, 1, 9, 10, 63] {
                 let name = full_name("carts", generation, fragment);
-                assert_eq!(split(&name), ("carts", generation, fragment));
+                assert_eq!(split_name(&name), ("carts", generation, fragment));
                 assert!(is_full_name(&name));
             }
         }
         assert_eq!(TableId::of_fragment("carts", 0, 0), TableId::of("carts"));
         for odd in ["", "\u{1}", "\u{1}0", "\u{1}01", "\u{1}+1", "\u{2}0", "\u{1}1\u{2}1"] {
             let name = format!("carts{odd}");
-            assert_eq!(split(&name), (&name[..], 0, 0));
+            assert_eq!(split_name(&name), (&name[..], 0, 0));
             assert_eq!(is_full_name(&name), odd.is_empty());
         }
     }

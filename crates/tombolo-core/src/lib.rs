@@ -55,7 +55,7 @@ pub use declaration::{
 pub use entry::{Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, fingerprint_of};
 pub use error::{AdminError, DeclarationMismatch, DeclareError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
-pub use fragment::{fragment_of, full_name, is_full_name, is_table_name};
+pub use fragment::{FIRST_LOGGED, fragment_of, full_name, is_full_name, is_table_name, split_name};
 pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};

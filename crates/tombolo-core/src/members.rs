@@ -404,6 +404,7 @@ impl Members {
         let mut succeeded = false;
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = false;
+            known.fell_silent = !closed;
             known.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
             if !known.heard && !known.member.left {
                 known.become_state(MemberState::Down, now);

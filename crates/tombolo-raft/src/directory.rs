@@ -9,6 +9,9 @@ use tombolo_platform::disk::{self, Kind, disk, exists};
 use tombolo_platform::task;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// Bytes that a disk must take before a node that could not write tries again.
+const ROOM: usize = 1 << 20;
+
 pub(crate) struct Directory(pub(crate) PathBuf);
 
 impl Directory {
@@ -46,6 +49,14 @@ impl Directory {
         older.retain(|path| disk().kind(path) == Some(Kind::Directory));
         older.retain(|path| *path != previous && *path != self.of(seat));
         older.iter().try_for_each(|path| disk().remove_dir_all(path))
+    }
+
+    /// Fails if the disk has no room for the log to go on.
+    pub(crate) fn check_room(&self) -> io::Result<()> {
+        disk::create_dir(&self.0, 0o700)?;
+        let probe = self.0.join("room");
+        disk::save(&probe, &vec![0; ROOM])?;
+        disk().remove_file(&probe)
     }
 
     /// Returns the directory of a seat.

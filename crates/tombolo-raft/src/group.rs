@@ -4,13 +4,15 @@ use crate::directory::Directory;
 use crate::host::Host;
 use crate::network::{Call, Message, Network};
 use crate::replica::Replica;
-use crate::types::Command;
+use crate::types::{Command, Seat};
 use crate::versions;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 use tombolo_platform::task;
@@ -40,6 +42,14 @@ pub struct Group {
     pub(crate) network: Arc<Network>,
     pub(crate) replica: Mutex<Option<Arc<Replica>>>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
+    /// The last time at which this node had a leader, and kept up with its log.
+    pub(crate) followed: Mutex<Option<Instant>>,
+    /// True once this node wants a successor, because it is about to stop.
+    pub(crate) is_leaving: AtomicBool,
+    /// True until the manager has begun a snapshot that the host has asked for.
+    pub(crate) wants_snapshot: AtomicBool,
+    /// The absent members that an operator has given up on this node, with the time of that.
+    pub(crate) dismissed: Mutex<BTreeMap<String, Instant>>,
     /// `None` until the group is needed.
     pub(crate) status: watch::Sender<Option<StrictStatus>>,
     /// The reason why no group will be founded, however many nodes come.
@@ -63,6 +73,10 @@ impl Group {
             network: Arc::new(Network::new(host)),
             replica: Mutex::default(),
             leader: watch::Sender::default(),
+            followed: Mutex::default(),
+            is_leaving: false.into(),
+            wants_snapshot: false.into(),
+            dismissed: Mutex::default(),
             status: watch::Sender::default(),
             refusal: Mutex::default(),
             is_needed: false.into(),
@@ -103,20 +117,21 @@ impl Group {
     /// Takes in a message that has come over the link with this number, on a thread of the runtime.
     /// An empty one says that the node takes no part. Returns false if the bytes are no message.
     pub fn receive(&self, from: &str, link: u64, message: &[u8]) -> bool {
-        match postcard::from_bytes(message) {
-            Err(_) if message.is_empty() => self.network.heard(from, link, None),
-            Err(_) => return false,
-            Ok(Message::Hello(hello)) => {
+        match Message::decode(message) {
+            None if message.is_empty() => self.network.heard(from, link, None),
+            None => return false,
+            Some(Message::Hello(hello)) => {
                 self.network.heard(from, link, Some(*hello));
                 self.is_needed.store(true, Relaxed);
                 self.roused.notify_one();
             }
-            Ok(Message::Return(number, result)) => self.network.returned(from, number, result),
-            Ok(Message::Call(number, seat, call)) => {
+            Some(Message::Return(number, result)) => self.network.returned(from, number, result),
+            Some(Message::Call(number, seat, call)) => {
                 if matches!(call, Call::Transfer(_)) {
                     self.hurry();
                 }
-                let replica = self.replica().filter(|replica| replica.seat == seat);
+                // Calls would pile up before a disk that hangs.
+                let replica = self.replica().filter(|it| it.seat == seat && !it.log.hangs());
                 let network = Arc::clone(&self.network);
                 let from = from.to_owned();
                 task::spawn(async move {
@@ -141,6 +156,78 @@ impl Group {
     /// Follows the leader that this node hears from, if that has a majority.
     pub fn leader(&self) -> watch::Receiver<Option<Leader>> {
         self.leader.subscribe()
+    }
+
+    /// Returns true if this node has had a leader, and has kept up with its log, within `span`.
+    /// A node whose disk hangs does not keep up.
+    pub fn has_followed_within(&self, span: Duration) -> bool {
+        self.followed.lock().is_some_and(|at| at.elapsed() < span)
+    }
+
+    /// Returns true if this node belongs to a group, and has started its part.
+    pub fn is_bound(&self) -> bool {
+        self.replica.lock().is_some()
+    }
+
+    /// Returns true if a linked node has said that it takes no part.
+    pub fn abstains(&self, name: &str) -> bool {
+        self.network.peers.lock().get(name).is_some_and(|peer| peer.hello.is_none())
+    }
+
+    /// Returns the seat of this node, if it has one that does not vote.
+    pub fn seat_as_learner(&self) -> Option<u64> {
+        self.replica().map(|replica| replica.seat).filter(|seat| !self.votes(*seat))
+    }
+
+    /// Returns true if a seat votes, as far as this node knows.
+    pub fn votes(&self, seat: u64) -> bool {
+        let has_it =
+            |it: Arc<Replica>| it.metrics().membership_config.voter_ids().any(|it| it == seat);
+        self.replica().is_some_and(has_it)
+    }
+
+    /// Returns the seats of a node, by which [`Surroundings`](crate::Surroundings) can retire it.
+    /// A seat belongs to one log, so a node gets a new one with an empty directory.
+    pub fn seats_of(&self, name: &str) -> BTreeSet<u64> {
+        let members = self.replica().map(|replica| replica.metrics().membership_config);
+        let all = members.iter().flat_map(|members| members.nodes());
+        let mut seats: BTreeSet<Seat> = all.filter(|it| it.1 == name).map(|it| *it.0).collect();
+        // A directory may have been started under another name since.
+        for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
+            let Some(seat) = hello.as_ref().map(|hello| hello.standing.seat) else { continue };
+            let _ = if peer == name { seats.insert(seat) } else { seats.remove(&seat) };
+        }
+        self.replica().inspect(|replica| _ = seats.remove(&replica.seat));
+        seats
+    }
+
+    /// Returns true if the voters that remain without `seats` can have a majority now.
+    pub fn can_spare(&self, seats: &BTreeSet<u64>) -> bool {
+        let Some(replica) = self.replica() else { return false };
+        let members = replica.metrics().membership_config;
+        let own = replica.machine.dir().map(|_| replica.seat);
+        let able = self.able_peers().into_iter().chain(own).filter(|it| !seats.contains(it));
+        2 * able.count() > members.voter_ids().filter(|it| !seats.contains(it)).count()
+    }
+
+    /// Returns the seats of the linked nodes that could vote.
+    pub(crate) fn able_peers(&self) -> BTreeSet<Seat> {
+        let peers = self.network.peers.lock();
+        let hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
+        let able = hellos.filter(|it| it.standing.can_vote && !it.condition.wants_successor);
+        able.map(|hello| hello.standing.seat).collect()
+    }
+
+    /// Takes the vote from an absent member, even if it has no successor. That lasts until the
+    /// member returns, or this process ends.
+    pub fn dismiss(&self, name: &str) {
+        self.dismissed.lock().insert(name.to_owned(), Instant::now());
+        self.roused.notify_one();
+    }
+
+    /// Has this node write a snapshot soon, and drop the entries before it.
+    pub fn compact(&self) {
+        self.wants_snapshot.store(true, Relaxed);
     }
 
     /// Returns the status as of a tenth of a second ago. `None` until the group is needed.

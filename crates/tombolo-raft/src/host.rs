@@ -14,10 +14,26 @@ pub struct Surroundings {
     pub links: BTreeMap<String, u64>,
     /// Number of nodes that the cluster is known or expected to have, this one included.
     pub expected: usize,
-    /// The names of the members that have said goodbye.
-    pub left: BTreeSet<String>,
-    /// The names of the members that were forgotten.
-    pub forgotten: BTreeSet<String>,
+    /// True if this node is linked with every member, also with those that have said goodbye.
+    pub is_whole: bool,
+    /// The names of the members whose processes are known to have ended.
+    pub ended: BTreeSet<String>,
+    /// The zones of the members that have one, this node included.
+    pub zones: BTreeMap<String, String>,
+    /// The seats that must never vote again. See [`Group::seats_of`](crate::Group::seats_of).
+    pub retired: BTreeSet<u64>,
+}
+
+/// The age of the host's state, the oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Stage {
+    /// The state is about to be replaced by that of the files, which may be any earlier one.
+    #[default]
+    Loading,
+    /// The state has what the node's files know to be committed, if there are any.
+    Loaded,
+    /// The state has caught up with a leader's, and has only moved on since.
+    Current,
 }
 
 /// The links and the state machine of a node. An error of the state machine counts as a fault of
@@ -35,6 +51,9 @@ pub trait Host: Send + Sync + 'static {
 
     /// Notes that all entries up to `index` are applied.
     fn applied(&self, index: u64);
+
+    /// Notes the age of the state.
+    fn reach(&self, stage: Stage);
 
     /// Makes sure that no later command counts as one of those that a recovery has lost.
     fn skip_lost(&self) -> io::Result<()>;

@@ -21,6 +21,7 @@ mod snapshot;
 mod status;
 mod types;
 mod versions;
+mod voters;
 
 pub use group::{Deposed, Group, Leader};
-pub use host::{Capture, Host, Surroundings};
+pub use host::{Capture, Host, Stage, Surroundings};

@@ -70,6 +70,11 @@ impl Machine {
         self.0.grown.load(Relaxed) > self.allowed_growth()
     }
 
+    /// Makes a snapshot due, however little the log has grown.
+    pub(crate) fn make_due(&self) {
+        self.0.grown.store(self.allowed_growth() + 1, Relaxed);
+    }
+
     pub(crate) fn allowed_growth(&self) -> u64 {
         self.0.saved.load(Relaxed).max(LEAST_GROWTH)
     }

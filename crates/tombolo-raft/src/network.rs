@@ -16,14 +16,13 @@ use openraft::raft::{
 use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tombolo_platform::random;
-use tombolo_status::StrictMember;
 
 /// Bytes of a snapshot in one call.
 const PIECE: u64 = 256 << 10;
@@ -42,10 +41,51 @@ pub(crate) enum Message {
 pub(crate) struct Hello {
     pub(crate) standing: Standing,
     /// The members, if the node leads and has a majority.
-    pub(crate) leads: Option<Vec<StrictMember>>,
+    pub(crate) leads: Option<Vec<Listed>>,
     pub(crate) has_leader: bool,
     /// The last entry of the node's log, while it hears from no leader.
     pub(crate) last_entry: Option<LogId>,
+    /// It follows the message, where a node of level 15 does not look.
+    #[serde(skip)]
+    pub(crate) condition: Condition,
+}
+
+/// A member, as its leader lists it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(crate) struct Listed {
+    pub(crate) name: String,
+    pub(crate) votes: bool,
+    pub(crate) up: bool,
+    pub(crate) lag: Option<u64>,
+}
+
+/// The end of a hello.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Condition {
+    /// True if the node is leaving, or its disk hangs.
+    pub(crate) wants_successor: bool,
+    /// The absent members that an operator has given up on this node.
+    pub(crate) dismissed: BTreeSet<String>,
+    /// The index of the last applied entry, if the node leads.
+    pub(crate) applied: u64,
+}
+
+impl Message {
+    fn encode(&self) -> Vec<u8> {
+        let encoded = match self {
+            Message::Hello(hello) => postcard::to_stdvec(&(self, &hello.condition)),
+            _ => postcard::to_stdvec(self),
+        };
+        encoded.expect("a vector takes any size")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
+        let (mut message, rest) = postcard::take_from_bytes(bytes).ok()?;
+        if let (Message::Hello(hello), [_, ..]) = (&mut message, rest) {
+            hello.condition = postcard::from_bytes(rest).ok()?;
+        }
+        Some(message)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -83,13 +123,15 @@ pub(crate) struct Peer {
 pub(crate) struct Network {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) peers: Mutex<BTreeMap<String, Peer>>,
+    /// True while this node makes no calls, so that the others elect another leader.
+    pub(crate) is_muted: AtomicBool,
     calls: AtomicU64,
 }
 
 impl Network {
     pub(crate) fn new(host: Arc<dyn Host>) -> Network {
         // A late result for the process before this one must not pass for that of a new call.
-        Network { host, peers: Mutex::default(), calls: random().into() }
+        Network { host, peers: Mutex::default(), is_muted: false.into(), calls: random().into() }
     }
 
     pub(crate) fn send(&self, to: &str, message: &Message) {
@@ -98,11 +140,7 @@ impl Network {
             Message::Call(_, _, Call::Piece(..)) => true,
             _ => false,
         };
-        self.host.send(
-            to,
-            !is_bulk,
-            &postcard::to_stdvec(message).expect("a vector takes any size"),
-        );
+        self.host.send(to, !is_bulk, &message.encode());
     }
 
     /// Notes the hello that has come over a link.
@@ -133,6 +171,9 @@ impl Network {
     }
 
     async fn call(&self, seat: Seat, call: Call) -> Option<Return> {
+        if self.is_muted.load(Relaxed) {
+            return None;
+        }
         let number = self.calls.fetch_add(1, Relaxed);
         let (caller, result) = oneshot::channel();
         let name = {
@@ -279,10 +320,19 @@ mod tests {
             wants_group: false,
             backs: Some(5),
         };
-        let member = StrictMember { name: "n1".into(), votes: true, up: false, lag: Some(6) };
+        let member = Listed { name: "n1".into(), votes: true, up: false, lag: Some(6) };
         let last_entry = Some(log_id::<Types>(7, 8, 9));
-        let hello = Hello { standing, leads: Some(vec![member]), has_leader: true, last_entry };
-        check("raft-hello", &Message::Hello(Box::new(hello)));
+        let condition = Condition { applied: 10, ..Condition::default() };
+        let hello =
+            Hello { standing, leads: Some(vec![member]), has_leader: true, last_entry, condition };
+        let message = Message::Hello(Box::new(hello));
+        check("raft-hello", &message);
+        let applied = |bytes: &[u8]| match Message::decode(bytes) {
+            Some(Message::Hello(hello)) => hello.condition.applied,
+            _ => panic!("it is no hello"),
+        };
+        assert_eq!(applied(&message.encode()), 10);
+        assert_eq!(applied(&postcard::to_stdvec(&message).unwrap()), 0);
     }
 
     #[test]

@@ -1,22 +1,9 @@
-//! The rules by which a group is founded and its voters are chosen. They are pure.
+//! The rules by which a group is founded. They are pure.
 
-use crate::host::Surroundings;
 use crate::types::Seat;
+use crate::voters;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-/// Largest number of voters.
-const MOST_VOTERS: usize = 5;
-
-/// Number of voters that must remain when one that has said goodbye goes without a successor.
-const LEAST_VOTERS: usize = 3;
-
-/// Time after which an absent learner is removed, and an absent voter may be replaced.
-const ABSENCE: Duration = Duration::from_secs(60);
-
-/// Number of entries that a learner may lack when it becomes a voter.
-const CAUGHT_UP: u64 = 256;
+use std::collections::BTreeMap;
 
 /// The identity of a group. A node is bound to one, on its disk, before the group takes a step.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -76,8 +63,9 @@ pub(crate) fn founders(
     if 2 * present.len() <= expected {
         return Err(Unfounded::Minority { here: present.len(), expected });
     }
-    let able = present.iter().filter(|(_, node)| node.can_vote).take(MOST_VOTERS);
-    let founders: BTreeMap<_, _> = able.map(|(name, node)| (node.seat, name.clone())).collect();
+    let able = present.iter().filter(|(_, node)| node.can_vote);
+    let first = able.clone().take(voters::size_for(able.count()));
+    let founders: BTreeMap<_, _> = first.map(|(name, node)| (node.seat, name.clone())).collect();
     let needed = expected.min(2);
     if founders.len() < needed {
         return Err(Unfounded::Disks { here: founders.len(), needed });
@@ -113,61 +101,6 @@ pub(crate) fn better_charter<'p>(me: &Standing, present: &'p Present) -> Option<
     better.max_by_key(|(theirs, node)| (node.has_entries, theirs.recoveries)).map(|it| it.0)
 }
 
-/// A member of the group, as its leader knows it.
-#[derive(Clone, Debug)]
-pub(crate) struct Member {
-    pub(crate) name: String,
-    pub(crate) votes: bool,
-    /// Number of entries that the member lacks. `None` until it has acknowledged one.
-    pub(crate) lag: Option<u64>,
-    /// The time since the member was present last.
-    pub(crate) absent: Duration,
-}
-
-/// A change of the members.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Change {
-    Learn(Seat, String),
-    Vote(BTreeSet<Seat>),
-    Remove(Seat),
-}
-
-/// Returns the next change that the leader must make. `present` has the nodes of its group.
-pub(crate) fn next_change(
-    members: &BTreeMap<Seat, Member>,
-    present: &Present,
-    around: &Surroundings,
-) -> Option<Change> {
-    if let Some((name, node)) = present.iter().find(|(_, it)| !members.contains_key(&it.seat)) {
-        return Some(Change::Learn(node.seat, name.clone()));
-    }
-    let here = |seat: Seat| present.values().find(|node| node.seat == seat);
-    let is_gone = |member: &Member| member.absent >= ABSENCE || present.contains_key(&member.name);
-    let mut voters: BTreeSet<Seat> =
-        members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
-    let spare = members.iter().find(|(seat, member)| {
-        let is_ready = member.lag.is_some_and(|lag| lag <= CAUGHT_UP);
-        !member.votes && is_ready && here(**seat).is_some_and(|node| node.can_vote)
-    });
-    let mut absent = members.iter().filter(|(seat, _)| here(**seat).is_none());
-    // Without a successor a voter stays, unless it is known not to return. Otherwise a cluster that
-    // is stopped node by node would end with its data on one disk.
-    let leaver = absent.clone().find(|(_, member)| {
-        let has_left = around.left.contains(&member.name);
-        let must_go = around.forgotten.contains(&member.name);
-        let may_go = spare.is_some() && (has_left || is_gone(member));
-        member.votes && (must_go || may_go || has_left && voters.len() > LEAST_VOTERS)
-    });
-    let before = voters.clone();
-    leaver.inspect(|(seat, _)| _ = voters.remove(seat));
-    voters.extend(spare.map(|(seat, _)| *seat).filter(|_| voters.len() < MOST_VOTERS));
-    if voters != before {
-        return Some(Change::Vote(voters));
-    }
-    let is_over = |member: &Member| is_gone(member) || around.forgotten.contains(&member.name);
-    absent.find(|(_, member)| !member.votes && is_over(member)).map(|it| Change::Remove(*it.0))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,19 +108,6 @@ mod tests {
     fn present(seats: &[(&str, Seat)]) -> Present {
         let standing = |seat| Standing { seat, can_vote: true, ..Standing::default() };
         seats.iter().map(|(name, seat)| ((*name).to_owned(), standing(*seat))).collect()
-    }
-
-    /// Members whose names are their seats.
-    fn members(voters: &[Seat], learners: &[Seat]) -> BTreeMap<Seat, Member> {
-        let member = |seat: &Seat| {
-            let votes = voters.contains(seat);
-            (*seat, Member { name: seat.to_string(), votes, lag: Some(0), absent: Duration::ZERO })
-        };
-        voters.iter().chain(learners).map(member).collect()
-    }
-
-    fn vote(seats: &[Seat]) -> Option<Change> {
-        Some(Change::Vote(seats.iter().copied().collect()))
     }
 
     #[test]
@@ -214,37 +134,5 @@ mod tests {
         assert!(!takes(&of(1, 1), of(1, 0)));
         assert!(takes(&of(1, 0), of(1, 1)));
         assert!(takes(&Standing { has_entries: false, ..of(1, 0) }, of(2, 0)));
-    }
-
-    #[test]
-    fn a_node_that_lost_its_disk_learns_before_it_replaces_its_old_seat() {
-        let here = present(&[("1", 1), ("2", 2), ("3", 9)]);
-        let next = |members| next_change(&members, &here, &Surroundings::default());
-        assert_eq!(next(members(&[1, 2, 3], &[])), Some(Change::Learn(9, "3".to_owned())));
-        let mut learning = members(&[1, 2, 3], &[9]);
-        learning.get_mut(&9).unwrap().lag = None;
-        assert_eq!(next(learning), None);
-        assert_eq!(next(members(&[1, 2, 3], &[9])), vote(&[1, 2, 9]));
-        assert_eq!(next(members(&[1, 2, 9], &[3])), Some(Change::Remove(3)));
-    }
-
-    #[test]
-    fn one_of_three_voters_stays_when_it_leaves_and_goes_when_it_is_forgotten() {
-        let here = present(&[("1", 1), ("2", 2)]);
-        let third = BTreeSet::from(["3".to_owned()]);
-        let left = Surroundings { left: third.clone(), ..Surroundings::default() };
-        assert_eq!(next_change(&members(&[1, 2, 3], &[]), &here, &left), None);
-        assert_eq!(next_change(&members(&[1, 2, 3, 4], &[]), &here, &left), vote(&[1, 2, 4]));
-        let forgotten = Surroundings { forgotten: third, ..Surroundings::default() };
-        assert_eq!(next_change(&members(&[1, 2, 3], &[]), &here, &forgotten), vote(&[1, 2]));
-    }
-
-    #[test]
-    fn a_sixth_node_votes_only_in_place_of_one_that_stays_away() {
-        let here = present(&[("1", 1), ("2", 2), ("3", 3), ("4", 4), ("6", 6)]);
-        let mut members = members(&[1, 2, 3, 4, 5], &[6]);
-        assert_eq!(next_change(&members, &here, &Surroundings::default()), None);
-        members.get_mut(&5).unwrap().absent = ABSENCE;
-        assert_eq!(next_change(&members, &here, &Surroundings::default()), vote(&[1, 2, 3, 4, 6]));
     }
 }

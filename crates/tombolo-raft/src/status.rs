@@ -1,6 +1,7 @@
 //! The texts by which a node explains the state of its group.
 
 use crate::rules::Standing;
+use crate::voters;
 use std::path::Path;
 use tombolo_status::StrictMember;
 
@@ -29,9 +30,28 @@ pub(crate) fn fault(dir: &Path, error: &str) -> String {
     let dir = dir.display();
     format!(
         "this node does not vote, because it cannot use {dir}: {error}. If the disk is full, make \
-         room and restart the node. If the files are damaged and the other voters have a majority, \
-         stop the node, remove {dir}, and start it again"
+         room: the node then votes again by itself. If the files are damaged and the other voters \
+         have a majority, stop the node, remove {dir}, and start it again"
     )
+}
+
+/// The alarm of a node whose disk hangs.
+pub(crate) const HANGING: &str =
+    "this node does not serve strict tables, because a write to its disk hangs; check the disk";
+
+/// The reason of a node that hears a leader, and lacks its entries.
+pub(crate) const BEHIND: &str = "this node is catching up with the leader; try again";
+
+/// Names the zone whose loss would take the majority, if there is one.
+pub(crate) fn vital_zone(members: &[StrictMember]) -> Option<String> {
+    let voters = members.iter().filter(|member| member.votes);
+    let zones: Vec<_> = voters.map(|member| member.zone.as_deref()).collect();
+    voters::vital_zone(&zones).map(|zone| {
+        format!(
+            "the loss of the zone {zone} would leave the voters without a majority; run nodes \
+             with a data directory in three zones"
+        )
+    })
 }
 
 /// The alarm about a linked node that has a fault, or belongs to another group.

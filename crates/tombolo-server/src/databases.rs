@@ -1,7 +1,8 @@
 //! Database numbers of tables. Most Redis clients can select a table only by its number.
 //!
 //! Number 0 is the table `default`, and 7 is `db7`, unless another table was given the number.
-//! Assigned numbers are stored in a replicated table, so that every node knows them.
+//! The log of the strict tables has their numbers, and overrules all else. The other assigned
+//! numbers are stored in a replicated table, so that every node knows them.
 
 use std::time::Duration;
 
@@ -24,6 +25,11 @@ pub(crate) const USERS: &str = "tombolo:users";
 /// Returns the default table name for a database number. An assigned number overrides this name.
 pub(crate) fn usual_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
+}
+
+/// Returns the database number whose default table has this name.
+pub(crate) fn usual_number(name: &str) -> Option<u8> {
+    (0..DATABASES).find(|number| usual_name(*number) == name)
 }
 
 /// Opens a numbered database, or creates it. An existing table keeps its declaration.
@@ -61,21 +67,22 @@ pub(crate) fn release_numbers(node: &Node, name: &str) {
 
 /// Returns the table name for each database number, starting at 0.
 pub(crate) fn table_names(node: &Node) -> Vec<String> {
-    let numbers = node.raw_table(NUMBERS);
-    (0..DATABASES).map(|database| name_in(numbers.as_ref(), database)).collect()
+    (0..DATABASES).map(|database| table_name(node, database)).collect()
 }
 
 /// Returns the table name for a database number.
 pub(crate) fn table_name(node: &Node, database: u8) -> String {
-    name_in(node.raw_table(NUMBERS).as_ref(), database)
+    let given = node.admin().strict_table_of(database).or_else(|| recorded(node, database));
+    given.unwrap_or_else(|| usual_name(database))
 }
 
-fn name_in(numbers: Option<&RawTable>, database: u8) -> String {
-    let given = numbers.and_then(|numbers| numbers.get(database.to_string().as_bytes()));
+/// Returns the name that the table of numbers has for a database.
+pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
+    let given = node.raw_table(NUMBERS)?.get(database.to_string().as_bytes());
     // Clients can write the table of numbers like any other, so a value may be invalid UTF-8.
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
     // Rights in a numbered database must never reach the users, however the record got there.
-    given.filter(|name| !name.starts_with(OWN_TABLES)).unwrap_or_else(|| usual_name(database))
+    given.filter(|name| !name.starts_with(OWN_TABLES))
 }
 
 /// A table that a client has selected.

@@ -158,12 +158,11 @@ pub(crate) async fn declare(
     let mut opening = pin!(node.raw_table_with(name, declaration));
     loop {
         match tokio::time::timeout(patience, &mut opening).await {
-            // A strict table is created only after the node has asked its peers for their disks.
+            // A strict table, or one with the name of such, waits for the log.
             Err(_) if node.raw_table(name).is_none() => tokio::time::sleep(ASKING).await,
             // Only the wait for the table's content has ended.
-            Err(_) | Ok(Err(CreateError::ShutOut(_))) => {
-                return node.raw_table(name).ok_or(CreateError::Stopped);
-            }
+            Err(_) => return node.raw_table(name).ok_or(CreateError::Stopped),
+            Ok(Err(error @ CreateError::ShutOut(_))) => return node.raw_table(name).ok_or(error),
             Ok(created) => return created,
         }
     }

@@ -23,6 +23,7 @@ mod collections;
 mod conflicts;
 mod databases;
 mod declare;
+mod level15;
 mod lock;
 mod operate;
 
@@ -31,6 +32,7 @@ mod password;
 pub mod resp;
 mod rights;
 mod socket;
+mod strict;
 mod time;
 
 pub use password::Password;

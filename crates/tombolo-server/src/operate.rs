@@ -7,7 +7,7 @@ use tombolo::admin::AdminError;
 use tombolo::conflict::{Choice, ResolveError};
 use tombolo::raw::RawTable;
 use tombolo::status::LedgerStatus;
-use tombolo::{Ack, Kind, Node, Receipt, Refused, WriteError};
+use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};
 use tombolo_redis::acl::OWN_TABLES;
 
 use crate::conflicts::ConflictsView;
@@ -36,9 +36,12 @@ pub(crate) enum OperationError {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// The leader has not made the write, or has not confirmed it within this time. Unlike the
-    /// other variants, this one says itself whether something has changed.
+    /// variants above, this one says itself whether something has changed.
     #[error("{0}")]
     Leader(WriteError, Duration),
+    /// The leader was asked to create, alter or drop a strict table, and may have done so.
+    #[error("{0}")]
+    Uncertain(String),
 }
 
 impl OperationError {
@@ -72,6 +75,26 @@ impl From<AdminError> for OperationError {
                 OperationError::Missing(error.to_string())
             }
             AdminError::Invalid(_) => OperationError::Bad(error.to_string()),
+            AdminError::NoMajority(why) => {
+                OperationError::Leader(WriteError::NoMajority(why), PATIENCE)
+            }
+            AdminError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
+            other => OperationError::Conflict(other.to_string()),
+        }
+    }
+}
+
+impl From<CreateError> for OperationError {
+    fn from(error: CreateError) -> OperationError {
+        match error {
+            CreateError::Invalid(_) | CreateError::Field(_) => {
+                OperationError::Bad(error.to_string())
+            }
+            CreateError::NoMajority(why) => {
+                OperationError::Leader(WriteError::NoMajority(why), PATIENCE)
+            }
+            CreateError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
+            // All other errors depend on the cluster's state, such as another declaration.
             other => OperationError::Conflict(other.to_string()),
         }
     }
@@ -120,15 +143,10 @@ async fn pass_barrier(table: &RawTable) -> Result<(), OperationError> {
     table.barrier(PATIENCE).await.map_err(|error| OperationError::of_request(error, PATIENCE))
 }
 
-/// Ends the creation of a table. A strict one is on the disks of a majority afterwards.
-pub(crate) async fn confirm_creation(table: &RawTable) -> Result<(), OperationError> {
-    pass_barrier(table).await.map_err(|error| match error {
-        OperationError::Leader(WriteError::NoMajority(why), waited) => {
-            let text = format!("the table is declared, but cannot be used yet: {why}");
-            OperationError::Leader(WriteError::NoMajority(text), waited)
-        }
-        other => other,
-    })
+/// Refuses to give a database number to a table that merges, unless no strict table can have it.
+pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), OperationError> {
+    let doubt = node.admin().doubt_about(number).map(WriteError::NoMajority);
+    doubt.map_or(Ok(()), |doubt| Err(OperationError::Leader(doubt, PATIENCE)))
 }
 
 /// Looks up one table, or returns all if no name is given.
@@ -162,13 +180,12 @@ pub(crate) async fn alter(
                     or evict";
         return Err(OperationError::Bad(text.to_owned()));
     }
-    let declaration = changes.over(table.declaration());
+    let change = |old| changes.clone().over(old);
     // The library would take `bytes` for a default that the program did not mean.
-    if declaration.encoding != table.declaration().encoding {
+    if change(table.declaration()).encoding != table.declaration().encoding {
         return Err(AdminError::Encoding(name.to_owned()).into());
     }
-    pass_barrier(&table).await?;
-    Ok(node.admin().alter(name, declaration)?)
+    Ok(node.admin().alter_with(name, change).await?)
 }
 
 /// Drops a table. The default table cannot be dropped, because clients use it without SELECT.
@@ -188,10 +205,7 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> 
         let text = format!("the table {name} belongs to the server, which needs it");
         return Err(OperationError::Conflict(text));
     }
-    let table = table(node, name)?;
-    // A minority must not drop a strict table in which the majority goes on.
-    pass_barrier(&table).await?;
-    node.admin().drop_table(table.name())?;
+    node.admin().drop_table(table(node, name)?.name()).await?;
     // Release the database numbers last, so that a table keeps them if the drop is refused.
     databases::release_numbers(node, name);
     Ok(())

@@ -51,6 +51,10 @@ pub struct Status {
     /// Reasons why the node is not ready. See
     /// `Node::wait_for_ready`.
     pub missing: Vec<String>,
+    /// The reason why clients should go to another node, as `/ready?majority` gives it. `None` if
+    /// the node is ready and has a majority.
+    #[serde(default)]
+    pub not_serving: Option<String>,
     /// All members, this node first.
     pub members: Vec<MemberStatus>,
     /// Links of this node that are up.

@@ -5,13 +5,24 @@ use serde::{Deserialize, Serialize};
 /// The Raft group of the strict tables, as one node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StrictStatus {
-    /// True once this node belongs to a group. The first request to a strict table founds it.
+    /// True once this node belongs to a group. The first strict table founds it.
     pub founded: bool,
     /// The leader, if this node hears from one that has a majority.
     pub leader: Option<String>,
     /// The reason why this node refuses requests to strict tables, with the remedy. `None` while it
     /// serves them, or could found a group for the first one.
     pub unavailable: Option<String>,
+    /// Number of further voters that may fail while the rest are a majority. `None` if this node
+    /// reaches no majority.
+    #[serde(default)]
+    pub survives: Option<u32>,
+    /// Risks that are no faults yet, each with its remedy: a zone that has half of the voters.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Milliseconds by which the time of the strict tables is ahead of the cluster time. It is 0
+    /// unless all clocks have jumped. Absolute expiries are converted by it.
+    #[serde(default)]
+    pub clock_offset_ms: i64,
     /// The voters and the learners, by name.
     pub members: Vec<StrictMember>,
     /// Index of the last entry of the log that this node has applied.
@@ -42,6 +53,9 @@ impl StrictStatus {
 pub struct StrictMember {
     /// Name of the node.
     pub name: String,
+    /// The zone of the node, if it has one and this node has been linked with it.
+    #[serde(default)]
+    pub zone: Option<String>,
     /// True for a voter, false for a learner.
     pub votes: bool,
     /// True if the member is this node, or is linked to it with the log that the group knows.

@@ -41,6 +41,7 @@ struct Insider {
 fn local(id: &NodeId) -> Local {
     Local {
         level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
+        profile: Default::default(),
         id: id.clone(),
         clusters: vec!["tombolo".to_owned()],
         address: "127.0.0.1:1".to_owned(),

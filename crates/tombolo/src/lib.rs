@@ -71,6 +71,8 @@ pub use watch::{Cursor, TableWatch, WatchEvent};
 /// Administrative operations and their error; see [`Node::admin`].
 pub mod admin {
     pub use crate::node::admin::Admin;
+    #[cfg(feature = "strict")]
+    pub use crate::strict::Reservation;
     pub use tombolo_core::AdminError;
 }
 

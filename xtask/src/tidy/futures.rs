@@ -9,7 +9,7 @@ const FOLDER: &str = "crates/tombolo/src/";
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 12] = [
+const OF_THE_NODE: [&str; 13] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -19,6 +19,7 @@ const OF_THE_NODE: [&str; 12] = [
     "node/tests.rs",
     "sequencer/rounds.rs",
     "snapshot/mod.rs",
+    "strict/duties.rs",
     "strict/log.rs",
     "swim/",
     "upkeep.rs",

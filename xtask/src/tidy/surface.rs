@@ -7,7 +7,7 @@ use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
 /// Limit of the exported names.
-const NAMES: usize = 120;
+const NAMES: usize = 121;
 
 const FOLDER: &str = "crates/tombolo/src/";
 

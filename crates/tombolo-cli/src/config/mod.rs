@@ -58,17 +58,19 @@ impl Config {
     }
 
     /// Refuses strict databases that this node could never serve.
-    fn check_strict(&self, origin: &str) -> Result<(), Misuse> {
-        if self.consistency != Consistency::Strict {
+    fn check_strict(&self, sources: &Sources) -> Result<(), Misuse> {
+        let is_default = self.consistency == Consistency::Strict;
+        if !is_default && self.strict_databases.is_empty() {
             return Ok(());
         }
+        let origin = sources.origin(if is_default { "consistency" } else { "strict-databases" });
         // A node without a directory can serve strict tables only as a learner of other nodes.
         if self.data_dir.is_none() && self.join.is_empty() && self.discovery.is_empty() {
             return Err(Misuse(format!(
                 "{origin}: strict databases keep every write on disk. Add --data-dir DIR"
             )));
         }
-        if self.maxmemory_policy.is_some_and(|evict| evict != Evict::default()) {
+        if is_default && self.maxmemory_policy.is_some_and(|evict| evict != Evict::default()) {
             return Err(Misuse(format!(
                 "{origin}: strict databases do not evict. Leave out --maxmemory-policy, and give \
                  the cache a table of its own with `tombolo create TABLE --evict POLICY`"
@@ -97,7 +99,7 @@ impl Config {
     /// Checks values that are valid alone, but may contradict each other.
     fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
         self.check_doors()?;
-        self.check_strict(sources.origin("consistency"))?;
+        self.check_strict(sources)?;
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
             let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));

@@ -12,9 +12,9 @@ use tombolo::{Ack, Consistency, Evict};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DISCOVERY, DURATION, EVICTION, FILE, FILTER, FOLDER,
-    HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS, SEEDS,
-    SIZE, SOCKET, THREADS, TRUTH,
+    ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FILE, FILTER,
+    FOLDER, HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS,
+    SEEDS, SIZE, SOCKET, THREADS, TRUTH, ZONE,
 };
 use super::{Setting, Sources};
 use crate::misuse::Misuse;
@@ -65,6 +65,10 @@ macro_rules! settings {
 settings! {
     /// Name of the node, unique in the cluster [default: host name and cluster port].
     "name" name: Option<String> = NAME;
+
+    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. The voters of strict
+    /// tables are spread over sites and zones [default: a zone of its own].
+    "zone" zone: Option<String> = ZONE;
 
     /// Name of the cluster. Nodes of other clusters are refused. Several names are accepted while
     /// the name of a running cluster is changed, the new one first.
@@ -165,6 +169,10 @@ settings! {
     /// executes every write, eventual, or strict, where a majority has every write on disk. An
     /// existing database keeps its own.
     "consistency" consistency: Consistency = CONSISTENCY, default "ordered";
+
+    /// Numbers of the databases that are strict, whatever --consistency says. The node never serves
+    /// another table under them, even if it has never met its cluster. Set it on all nodes.
+    "strict-databases" strict_databases: Vec<u8> = DATABASES;
 
     /// Nodes that must have a write before its reply: all, local, or a number that includes this
     /// node.

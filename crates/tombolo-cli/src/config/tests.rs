@@ -225,7 +225,7 @@ fn a_secret_does_not_appear_in_errors() {
 #[test]
 fn an_unknown_key_is_named_with_the_known_ones() {
     let error = config(Flags::default(), &[], Some("lisen = 'x'")).unwrap_err();
-    let beginning = "node.toml: there is no key `lisen`. The keys are name, cluster-name, listen, ";
+    let beginning = "node.toml: there is no key `lisen`. The keys are name, zone, cluster-name, ";
     assert!(error.starts_with(beginning) && error.ends_with(", log-json"), "{error}");
 }
 

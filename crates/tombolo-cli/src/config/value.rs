@@ -28,6 +28,24 @@ pub(super) const NAMES: Value<Vec<String>> = Value {
     parse: Parse::Joined(|text| text.split(',').map(|part| name(part.trim())).collect()),
 };
 
+pub(super) const ZONE: Value<String> = Value {
+    placeholder: "ZONE",
+    accepted: "a name such as eu, or two with a slash between them such as eu/a",
+    // A template may leave either part empty.
+    parse: Parse::One(|text| {
+        let mut parts = text.splitn(2, '/').filter(|part| !part.is_empty());
+        parts.all(|part| name(part).is_some()).then(|| text.to_owned())
+    }),
+};
+
+pub(super) const DATABASES: Value<Vec<u8>> = Value {
+    placeholder: "N,...",
+    accepted: "database numbers from 0 to 15, with commas between them",
+    parse: Parse::Joined(|text| {
+        text.split(',').map(|part| part.trim().parse().ok().filter(|number| *number < 16)).collect()
+    }),
+};
+
 pub(super) const SOCKET: Value<SocketAddr> = Value {
     placeholder: "IP:PORT",
     accepted: "IP:PORT, such as 127.0.0.1:7381, [::1]:7381 or 0.0.0.0:7381",

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
-use tombolo::{Node, StartError, StopReason};
+use tombolo::{Consistency, Node, StartError, StopReason};
 use tombolo_platform::task::{self, TaskSet};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_server::{http, resp};
@@ -94,7 +94,10 @@ async fn serve<Signal: Future<Output = ()>>(
     systemd::report_start(node.clone());
     let ended = tokio::select! {
         () = signal() => Ok(()),
-        reason = node.stopped() => Err(anyhow::Error::new(reason).context("this node had to stop")),
+        reason = node.stopped() => match reason {
+            StopReason::Removed => Ok(()),
+            reason => Err(anyhow::Error::new(reason).context("this node had to stop")),
+        },
         Some(ended) = servers.join_next() => Err(failure(ended)),
     };
     // The servers stop first, so that the peers still receive the last writes.
@@ -128,11 +131,20 @@ fn last_snapshot(node: &Node) -> anyhow::Result<()> {
     }
 }
 
+fn strict_numbers(config: &Config) -> Vec<u8> {
+    match config.consistency {
+        Consistency::Strict => (0..tombolo_redis::DATABASES).collect(),
+        _ => config.strict_databases.clone(),
+    }
+}
+
 async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> anyhow::Result<Node> {
     let mut builder = Node::builder()
+        .strict_numbers(strict_numbers(config))
         .cluster_name(&config.cluster_names[0])
         .listen(config.listen)
         .join(config.join.iter().cloned())
+        .zone(config.zone.as_deref().unwrap_or_default())
         .ack(config.ack)
         .ack_timeout(config.ack_timeout)
         .max_drift(config.max_drift)
@@ -219,6 +231,7 @@ fn spawn_servers(
         open: config.insecure,
         tls,
         consistency: config.consistency,
+        strict_databases: config.strict_databases.clone(),
         maxmemory_policy: config.maxmemory_policy,
         ack: config.ack,
         ack_timeout: config.ack_timeout,

@@ -35,6 +35,10 @@ pub fn render(view: &Status, colours: bool) -> Page {
     }
     if let Some(group) = view.strict.as_ref().filter(|group| group.founded) {
         page.gap().add("", &strict_members(group).render("", colours));
+        if let Some(survives) = group.survives {
+            let voters = if survives == 1 { "voter" } else { "voters" };
+            page.line(format!("the strict tables survive the failure of {survives} more {voters}"));
+        }
     }
     if !view.tables.is_empty() {
         page.gap().add("", &all_tables(view, colours));
@@ -112,9 +116,12 @@ fn remarks(view: &Status) -> Vec<String> {
     if !view.missing.is_empty() {
         lines.push(format!("not ready: {}", view.missing.join("; ")));
     }
+    lines.extend(
+        view.not_serving.iter().filter(|_| view.ready).map(|it| format!("not serving: {it}")),
+    );
     lines.extend(too_few(view));
     if let Some(group) = &view.strict {
-        let faults = group.unavailable.iter().chain(&group.alarms);
+        let faults = group.unavailable.iter().chain(&group.alarms).chain(&group.warnings);
         lines.extend(faults.map(|fault| format!("strict tables: {fault}")));
     }
     if !view.cuts.is_empty() {
@@ -334,6 +341,7 @@ fn strict_members(group: &StrictStatus) -> Grid<&StrictMember> {
     Grid::of(&group.members)
         .column("STRICT", |member| &member.name)
         .column("ROLE", role)
+        .column("ZONE", |member| member.zone.as_deref().unwrap_or("-"))
         .toned("STATE", |member| if member.up { ("up", Tone::Good) } else { ("away", Tone::Bad) })
         .column(">LAG ENTRIES", |member| member.lag.map_or("-".to_owned(), grouped))
 }

@@ -115,7 +115,13 @@ default  set   eventual     last_writer_wins  keep        auto   noeviction    -
 
 #[test]
 fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
-    let member = |name: &str, votes, up, lag| StrictMember { name: name.into(), votes, up, lag };
+    let member = |name: &str, votes, up: bool, lag| StrictMember {
+        name: name.into(),
+        zone: up.then(|| "eu".into()),
+        votes,
+        up,
+        lag,
+    };
     let strict = StrictStatus {
         founded: true,
         leader: Some("n1".into()),
@@ -124,15 +130,17 @@ fn the_voters_of_strict_tables_are_shown_with_their_leader_and_alarms() {
             member("n2", true, false, Some(1_200)),
             member("n3", false, true, None),
         ],
+        survives: Some(0),
         alarms: vec!["the disk is full".into()],
         ..Default::default()
     };
     let text = render(&Status { strict: Some(strict), ..view() }, false);
     let golden = "\
-STRICT  ROLE     STATE  LAG ENTRIES
-n1      leader   up               0
-n2      voter    away         1,200
-n3      learner  up               -
+STRICT  ROLE     ZONE  STATE  LAG ENTRIES
+n1      leader   eu    up               0
+n2      voter    -     away         1,200
+n3      learner  eu    up               -
+the strict tables survive the failure of 0 more voters
 ";
     assert!(text.contains(golden) && text.contains("strict tables: the disk is full"), "{text}");
 }

@@ -54,6 +54,7 @@ async function splitAndHeal(page, redis) {
   await visit(page, "Drills");
   await page.getByRole("button", { name: "Cut off all" }).click();
   await verdict(page, "split");
+  await verdict(page, "not serving");
   await visit(page, "Cluster");
   await page.getByRole("img", { name: "Not heard from here: n2, n3." }).waitFor();
   assert.equal(await page.getByRole("button", { name: "Forget" }).count(), 0);
@@ -71,6 +72,7 @@ async function splitAndHeal(page, redis) {
   await visit(page, "Drills");
   await page.getByRole("button", { name: "Heal", exact: true }).click();
   await verdict(page, "whole");
+  await page.getByText("not serving").waitFor({ state: "detached" });
 }
 
 async function resolve(page, problems, redis) {
@@ -185,6 +187,46 @@ async function seeFigures(page, redis) {
   await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());
 }
 
+// The nodes have no strict table, so the page gets a real event with an invented group.
+async function seeStrictTables(browser, problems) {
+  const page = await open(browser, problems);
+  const event = await page.evaluate(async () => {
+    const source = new EventSource("/api/v1/status/live");
+    const message = await new Promise((resolve) => (source.onmessage = resolve));
+    source.close();
+    return JSON.parse(message.data);
+  });
+  event.status.strict = {
+    founded: true,
+    leader: "n1",
+    unavailable: null,
+    members: [
+      { name: "n1", zone: "eu/a", votes: true, up: true, lag: 0 },
+      { name: "n2", zone: "eu/a", votes: true, up: true, lag: 0 },
+      { name: "n3", zone: null, votes: true, up: true, lag: 0 },
+    ],
+    survives: 1,
+    warnings: ["The loss of eu/a takes the majority."],
+    clock_offset_ms: -90_000,
+    alarms: [],
+  };
+  await page.route("**/status/live", (route) => {
+    const body = `retry: 200\ndata: ${JSON.stringify(event)}\n\n`;
+    return route.fulfill({ contentType: "text/event-stream", body });
+  });
+  await page.reload();
+  await page.getByRole("row", { name: "n1 eu/a leader up" }).waitFor();
+  await page.getByRole("row", { name: "n3 – voter up" }).waitFor();
+  for (const text of ["1 further failure", "−90 s", ...event.status.strict.warnings]) {
+    await page.getByText(text, { exact: true }).waitFor();
+  }
+  event.status.strict.survives = null;
+  event.status.strict.clock_offset_ms = 0;
+  await page.getByText("no majority", { exact: true }).waitFor();
+  assert.equal(await page.getByText("Clock offset").count(), 0);
+  await page.close();
+}
+
 async function browseTyped(page) {
   const flag = { table: "flags", key: "signup", value: '{"id": 18446744073709551615}' };
   for (const path of [
@@ -240,6 +282,7 @@ async function main() {
   await pageEditAndDelete(page, redis[0]);
   await browseTyped(page);
   await seeFigures(page, redis[0]);
+  await seeStrictTables(browser, problems);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
   await verdict(small, "whole");

@@ -165,12 +165,18 @@ fn unpack(folder: &Path) -> TempDir {
     dir
 }
 
+/// The last release that does not speak the highest version of the protocol.
+const BEFORE_THE_HIGHEST: &str = "0.2.0";
+
 #[test]
 fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
     let folders = folders("protocol");
-    assert_eq!(folders.keys().last(), Some(tombolo::Node::PROTOCOLS.end()), "run frozen/add");
-    for version in tombolo::Node::PROTOCOLS {
-        let folder = &folders[&version];
+    let (lowest, highest) = tombolo::Node::PROTOCOLS.into_inner();
+    // The highest version is frozen only by its release.
+    let is_released = env!("CARGO_PKG_VERSION") != BEFORE_THE_HIGHEST;
+    assert!(folders.contains_key(&lowest));
+    assert!(folders.contains_key(&highest) || !is_released, "run frozen/add");
+    for folder in folders.values() {
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
             let mut node = sample(dir.path());
@@ -182,10 +188,25 @@ fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
             node.wait_until_ready();
             record(&node, folder, "GET string; TOMBOLO FINGERPRINT; SCAN 0 COUNT 100; ");
         }
-        let dir = unpack(folder);
-        let node = start(dir.path());
-        node.wait_until_ready();
-        compare(&node, folder);
+        // A comparison takes entries from streams, so each has its own copy.
+        for (is_upgraded, is_restarted) in [(false, false), (true, false), (true, true)] {
+            let dir = unpack(folder);
+            let mut node = start(dir.path());
+            node.wait_until_ready();
+            if is_upgraded {
+                succeed(tombolo().args(["upgrade", "finish", "--http", &node.http()]));
+                // The answer comes from the log of the new level.
+                let create = ["TOMBOLO", "CREATE", "later", "CONSISTENCY", "strict"];
+                assert_eq!(node.call(&create).error(), None);
+                assert_eq!(node.call(&["TOMBOLO", "DROP", "later"]).error(), None);
+            }
+            if is_restarted {
+                drop(node);
+                node = start(dir.path());
+                node.wait_until_ready();
+            }
+            compare(&node, folder);
+        }
     }
 }
 
@@ -231,7 +252,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
-    let dir = unpack(&folders("protocol")[tombolo::Node::PROTOCOLS.end()]);
+    let dir = unpack(&folders("protocol")[tombolo::Node::PROTOCOLS.start()]);
     fs::write(dir.path().join("unfinished.snapshot.tmp"), "half").unwrap();
     let sound = contents(dir.path());
     // Each later file has only a beginning of version 99, and a right checksum.

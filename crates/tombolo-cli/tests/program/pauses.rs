@@ -106,7 +106,8 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
     drop(blocked);
     drop(single.send(&["SET state old"]));
     drop(transaction.send(&["MULTI", "SET state old", "LPOP jobs", "EXEC"]));
-    drop(Caller::new(&nodes[2]).send(&["SET state old", "LPOP jobs"]));
+    // So many that the last ones are accepted after the node has caught up.
+    (0..400).for_each(|_| drop(Caller::new(&nodes[2]).send(&["SET state old", "LPOP jobs"])));
     let mut patient = patient.send(&["INCR count"]);
     assert_eq!(nodes[0].call(&["SET", "state", "new"]), ok());
     assert_eq!(nodes[0].call(&["RPUSH", "jobs", "j"]), Reply::Integer(1));

@@ -2,7 +2,7 @@
 
 use tombolo_cli::client::{Client, request};
 
-use crate::common::{Node, PATIENCE, free_ports, wait_until};
+use crate::common::{Node, PATIENCE, free_ports, trio, wait_until};
 
 /// The first commands of a client: on database 0, and on each table that is created on demand.
 const FIRST: [&[&str]; 6] = [
@@ -41,4 +41,18 @@ fn each_node_of_a_new_cluster_serves_from_its_first_sign_of_readiness() {
             });
         }
     });
+}
+
+#[test]
+fn members_that_were_killed_and_replaced_take_no_majority() {
+    let mut nodes = Vec::from(trio(&[]));
+    for name in ["n4", "n5", "n6"] {
+        // Dropping a node kills its process.
+        nodes.remove(0);
+        let new = Node::start(name, &["--join", &nodes[1].cluster()]);
+        new.wait_until_ready();
+        nodes.push(new);
+    }
+    let serves = |node: &Node| node.request("GET", "/ready?majority").code == 200;
+    wait_until("all three serve", || nodes.iter().all(serves));
 }

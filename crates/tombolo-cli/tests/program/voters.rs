@@ -144,9 +144,9 @@ fn a_node_that_lost_its_disk_does_not_vote_until_it_has_learned_everything() {
     // These two are most of the nodes, and neither has the write.
     let [two, three] = [1, 2].map(|at| machines.start(at));
     for node in [&two, &three] {
-        node.wait_until_ready();
+        wait_until("a link", || node.status().is_some_and(|status| !status.links.is_empty()));
         let reply = node.call(&["GET", "late"]);
-        assert!(matches!(&reply, Reply::Error(it) if it.starts_with("TRYAGAIN")), "{reply:?}");
+        assert!(reply.error().is_some(), "{reply:?}");
     }
     let one = machines.start(0);
     wait_for_voters(&[&one, &two, &three], "n1 n2 n3");
@@ -251,21 +251,40 @@ fn two_voters_that_restart_serve_while_the_third_is_frozen() {
 }
 
 #[test]
-fn no_node_makes_another_table_of_a_number_that_it_cannot_know() {
+fn a_removed_node_ends_and_never_starts_with_its_files_again() {
     let machines = Machines::new();
     let [one, two, three] = machines.trio();
-    let is_refused = |reply| matches!(reply, Reply::Error(it) if it.starts_with("TRYAGAIN"));
-    let create = |name, index| ["TOMBOLO", "CREATE", name, "CONSISTENCY", "strict", "INDEX", index];
-    assert_eq!(one.call(&create("jobs", "7")), Reply::Simple("OK".into()));
-    drop(three);
-    wait_until("n3 is away", || one.status().is_some_and(|it| !it.unavailable.is_empty()));
-    assert!(is_refused(one.call(&create("locks", "8"))));
-    drop([one, two]);
-    fs::remove_dir_all(machines.disk(0)).unwrap();
-    let one = machines.start(0);
-    one.wait_until_ready();
-    assert!(is_refused(one.call(&["SELECT", "7"])));
-    let _two = machines.start(1);
-    assert_eq!(served(&one, &["SELECT", "7"]), Reply::Simple("OK".into()));
-    assert!(one.status().unwrap().tables.iter().all(|table| table.name != "db7"));
+    for (name, mut node) in [("n3", three), ("n2", two)] {
+        let (code, text) = operate(&one, &["remove", name]);
+        assert_eq!(code, 0, "{text}");
+        assert!(node.process.wait().success());
+    }
+    assert_value(&one, "first", "kept from the beginning");
+    wait_for_voters(&[&one], "n1");
+    let mut three = machines.start(2);
+    assert!(!three.process.wait().success());
+    assert!(three.process.output().contains("empty its data directory"));
+}
+
+#[test]
+fn a_restore_takes_no_number_from_a_strict_table_and_gives_a_new_cluster_its_numbers() {
+    let machines = Machines::new();
+    let [one, other] = [0, 1].map(|at| machines.start_with(at, &[]));
+    let [older, newer] = ["older", "newer"].map(|name| machines.folder.path().join(name));
+    let [older, newer] = [&older, &newer].map(|path| path.to_str().unwrap());
+    let run = |node: &Node, words: &[&str]| {
+        let (code, text) = operate(node, words);
+        assert_eq!(code, 0, "{words:?}: {text}");
+    };
+    served(&one, &["TOMBOLO", "CREATE", "cache", "INDEX", "1"]);
+    run(&one, &["backup", older]);
+    served(&one, &["TOMBOLO", "CREATE", "locks", "CONSISTENCY", "strict", "INDEX", "7"]);
+    run(&one, &["backup", newer]);
+    run(&one, &["restore", older, "--exact"]);
+    other.wait_until_ready();
+    run(&other, &["restore", newer]);
+    for node in [&one, &other] {
+        served(node, &["SELECT", "7"]);
+        assert!(node.status().unwrap().tables.iter().all(|table| table.name != "db7"));
+    }
 }

@@ -54,11 +54,6 @@ impl Former {
             .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
     }
 
-    /// The names of all former members.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.ends.keys().map(String::as_str)
-    }
-
     /// The newest process of that name, if it is a former member.
     pub(super) fn find(&self, name: &str) -> Option<NodeId> {
         let end = self.ends.get(name)?;

@@ -22,6 +22,8 @@ pub struct Known {
     pub linked: bool,
     /// The latest evidence about the member's process since the link was lost.
     pub evidence: Evidence,
+    /// True if the last link was given up here. A firewall may then be what refuses connections.
+    pub(super) fell_silent: bool,
     /// True while the membership protocol reports the member as alive.
     pub(super) heard: bool,
     /// Reports that are deferred while the member is linked: its goodbye, or newer processes of its
@@ -34,7 +36,23 @@ impl Known {
         let state = if member.left { MemberState::Left } else { state };
         let evidence = Evidence::None;
         let hearsay = BTreeMap::new();
-        Known { member, state, since: now, linked: false, evidence, heard: false, hearsay }
+        Known {
+            member,
+            state,
+            since: now,
+            linked: false,
+            evidence,
+            fell_silent: false,
+            heard: false,
+            hearsay,
+        }
+    }
+
+    /// Returns true if the process cannot be on the other side of a split: it has said goodbye, or
+    /// its port is closed, and its link did not fall silent before that.
+    pub fn has_surely_ended(&self) -> bool {
+        let is_closed = self.evidence == Evidence::Refused && !self.fell_silent;
+        self.state == MemberState::Left || self.state == MemberState::Down && is_closed
     }
 
     pub(super) fn become_state(&mut self, state: MemberState, now: Millis) {

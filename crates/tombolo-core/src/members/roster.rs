@@ -4,11 +4,6 @@ use super::Members;
 use crate::roster::Roster;
 
 impl Members {
-    /// Returns the names of the members that were forgotten, and have not returned.
-    pub fn forgotten(&self) -> impl Iterator<Item = &str> {
-        self.former.names().filter(|name| self.named(name).is_none())
-    }
-
     /// Returns the roster of the cluster. Takes time in proportion to the former members.
     pub fn roster(&self) -> Roster {
         let mut may_run = self.awaited();

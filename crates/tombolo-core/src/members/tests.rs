@@ -35,7 +35,7 @@ fn a_member_that_has_left_is_forgotten_on_every_node() {
     for told in members.to_tell() {
         other.learn_from_others(&told, Millis(3));
     }
-    assert!(other.forgotten().eq(["b"]));
+    assert!(other.named("b").is_none() && other.knows_name("b"));
 }
 
 #[test]

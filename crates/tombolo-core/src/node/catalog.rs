@@ -2,7 +2,7 @@
 
 use super::host::{NewTable, Tables};
 use crate::declaration::{Declaration, Epochs, OwnerDown};
-use crate::error::{AdminError, DeclarationMismatch, MOST_DROPPED};
+use crate::error::{DeclarationMismatch, MOST_DROPPED};
 use crate::fragment;
 use crate::id::{Incarnation, TableId};
 use crate::members::Members;
@@ -18,7 +18,7 @@ use core::ops::Index;
 
 /// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
 /// exhausting the range.
-const LAST_GENERATION: u32 = u32::MAX / 2;
+const LAST_GENERATION: u32 = fragment::FIRST_LOGGED - 1;
 
 /// A table, or a fragment of one. The fragments of a table are always declared equally here, and
 /// are altered and opened together. Only the [`Catalog`] changes these fields.
@@ -68,30 +68,6 @@ impl Declared {
             ours: self.declaration.clone(),
             theirs: theirs.clone(),
         }
-    }
-
-    /// Checks that an alteration to `wanted` keeps what the records depend on.
-    pub(super) fn check_alteration(&self, wanted: &Declaration) -> Result<(), AdminError> {
-        wanted.check()?;
-        let table = self.name.clone();
-        let ours = &self.declaration;
-        if ours.kind != wanted.kind {
-            return Err(AdminError::Kind { table, ours: ours.kind, wanted: wanted.kind });
-        }
-        if ours.encoding != wanted.encoding {
-            return Err(AdminError::Encoding(table));
-        }
-        if ours.is_strict() != wanted.is_strict() {
-            return Err(AdminError::Strict(table));
-        }
-        if ours.fragments != wanted.fragments {
-            let ours = ours.fragments;
-            return Err(AdminError::Fragments { table, ours, wanted: wanted.fragments });
-        }
-        if ours.policy.per() != wanted.policy.per() {
-            return Err(AdminError::Per(table));
-        }
-        Ok(())
     }
 }
 
@@ -230,6 +206,11 @@ impl<T: Tables> Catalog<T> {
     pub(super) fn remove(&mut self, id: TableId) {
         self.tables.remove(&id);
         self.host.remove(id);
+    }
+
+    /// Forgets a table, and leaves it to the host.
+    pub(super) fn release(&mut self, id: TableId) {
+        self.tables.remove(&id);
     }
 
     fn of(&mut self, id: TableId) -> &mut Declared {

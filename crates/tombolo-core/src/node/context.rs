@@ -168,7 +168,7 @@ impl<T: Tables> Context<T> {
         }
     }
 
-    fn declare_to_all(&mut self, id: TableId) {
+    pub(super) fn declare_to_all(&mut self, id: TableId) {
         for to in self.links.peers() {
             self.effects.send(to, self.catalog[id].declare());
         }

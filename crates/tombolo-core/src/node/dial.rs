@@ -288,6 +288,17 @@ impl Dials {
         self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
     }
 
+    /// Returns true unless every address is linked, or is known to have no other process.
+    pub(super) fn may_miss_nodes(&self) -> bool {
+        let may_run = |dial: &Dial| match &dial.met {
+            _ if dial.forgotten && !dial.discovered => false,
+            Some(Met::Closed) => false,
+            Some(Met::Node(peer)) => *peer != self.me,
+            _ => true,
+        };
+        !self.complete || !self.unready(may_run).is_empty()
+    }
+
     /// The addresses that are not linked.
     pub(super) fn missing(&self) -> Vec<Unready> {
         self.unready(|_| true)

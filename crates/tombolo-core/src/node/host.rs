@@ -17,6 +17,11 @@ pub trait Tables {
     /// Removes a table that was dropped, or that never opened.
     fn remove(&mut self, id: TableId);
 
+    /// Returns true if a table that the node machine does not know has this id.
+    fn is_taken(&self, _: TableId) -> bool {
+        false
+    }
+
     /// Returns the tables for which [`Table::take_stirred`] was true since the last call. The host
     /// must call that method after every step on a table.
     fn take_stirred(&mut self) -> Vec<TableId>;

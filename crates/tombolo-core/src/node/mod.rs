@@ -40,6 +40,7 @@ mod meeting;
 
 mod membership;
 
+mod logged;
 mod machine;
 
 pub use event::{Effect, Event, Met, Notice};

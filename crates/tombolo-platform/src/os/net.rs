@@ -5,8 +5,7 @@ use socket2::{SockRef, TcpKeepalive};
 use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::os::fd::AsRawFd as _;
-use std::pin::pin;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -82,9 +81,18 @@ impl Socket for OsSocket {
         self.0.poll_peek(context, into).map_ok(drop)
     }
 
+    #[cfg(target_os = "linux")]
     fn has_input_ended(&self) -> bool {
-        let ready = pin!(self.0.ready(Interest::READABLE));
-        match ready.poll(&mut Context::from_waker(Waker::noop())) {
+        use rustix::event::{PollFd, PollFlags, Timespec, poll};
+        // Tokio takes a new socket for readable, and learns of its end only with its next events.
+        let mut asked = [PollFd::new(&self.0, PollFlags::RDHUP)];
+        poll(&mut asked, Some(&Timespec::default())).is_ok_and(|ended| ended > 0)
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn has_input_ended(&self) -> bool {
+        let ready = std::pin::pin!(self.0.ready(Interest::READABLE));
+        match ready.poll(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(ready)) => ready.is_read_closed(),
             Poll::Ready(Err(_)) => true,
             Poll::Pending => false,

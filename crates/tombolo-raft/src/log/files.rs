@@ -106,6 +106,11 @@ impl Files {
         } else {
             let file = &mut *self.file;
             let flushed = write_at(file, segment.used, &frame).and_then(|()| file.sync());
+            if flushed.is_err() {
+                // The page cache may keep a frame that the disk lacks. The next open must not see
+                // it.
+                let _ = write_at(file, segment.used, &[0; HEADER]);
+            }
             flushed.or_else(|error| self.dir.on(&name(segment.number), |_| Err(error)))?;
             self.head.segments.pop();
         }

@@ -20,6 +20,7 @@ use parking_lot::MutexGuard;
 use std::ops::{Bound, Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{io, mem};
 use tokio_util::sync::CancellationToken;
 use tombolo_platform::{current, task};
@@ -29,6 +30,8 @@ use writer::{Shared, State};
 const READ_LIMIT: u64 = 1 << 20;
 /// Weight of unwritten entries from which an append waits for the disk.
 const BACKLOG: u64 = 1 << 30;
+/// Time from which a write counts as hanging.
+const HANGING: Duration = Duration::from_millis(2_500);
 
 /// A handle to a log. After an error of the disk, every operation fails.
 #[derive(Clone)]
@@ -74,6 +77,12 @@ impl Log {
     /// command, which is about the most that its frame adds on disk.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.shared.state.lock().contents.weight
+    }
+
+    /// Returns true if one write to the disk has taken seconds, and has not ended.
+    pub(crate) fn hangs(&self) -> bool {
+        let since = self.0.shared.state.lock().writing;
+        since.is_some_and(|since| current().steady().saturating_sub(since) >= HANGING)
     }
 
     /// Returns when everything is flushed or has failed, and no thread writes to the files any

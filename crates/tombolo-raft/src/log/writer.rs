@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use std::{io, mem};
 use tokio::sync::Notify;
-use tombolo_platform::task;
+use tombolo_platform::{current, task};
 
 /// Delay of a frame that nobody waits for.
 const IDLE: Duration = Duration::from_millis(100);
@@ -29,6 +29,8 @@ pub(super) struct State {
     pub(super) is_frame_due: bool,
     /// The reason why every operation fails: the first error, or that the log is closed.
     pub(super) ended: Option<io::Error>,
+    /// The time by the steady clock at which the write began that is under way.
+    pub(super) writing: Option<Duration>,
 }
 
 /// A batch, with the callbacks that wait for it.
@@ -62,8 +64,10 @@ impl Shared {
             let has_ended = state.ended.is_some();
             let is_frame_due = state.is_frame_due;
             if !state.waiting.is_empty() || is_frame_due && (is_idle || has_ended) {
+                state.writing = Some(current().steady());
                 return Some(state.round());
             }
+            state.writing = None;
             drop(state);
             match (is_frame_due, has_ended) {
                 (false, true) => return None,

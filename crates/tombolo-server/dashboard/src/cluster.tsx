@@ -43,6 +43,7 @@ export function Cluster({ live }: { live: Live }) {
       {live.status.strict?.founded && (
         <section>
           <h2>Strict tables</h2>
+          <StrictFacts {...live.status.strict} />
           <StrictMembers {...live.status.strict} />
         </section>
       )}
@@ -184,12 +185,41 @@ function Members({ live: { status } }: { live: Live }) {
   return <Grid label="Nodes" heads={heads} rows={rows} />;
 }
 
+function survival(survives: number | null) {
+  if (survives === null) return <Tag tone="bad">no majority</Tag>;
+  if (survives === 0) return <Tag tone="busy">no further failure</Tag>;
+  return <Tag tone="good">{plural(survives, "further failure")}</Tag>;
+}
+
+function StrictFacts({ survives, warnings, clock_offset_ms: offset }: Strict) {
+  return (
+    <dl>
+      <dt>Voters survive</dt>
+      <dd>{survival(survives)}</dd>
+      {offset !== 0 && (
+        <>
+          <dt>Clock offset</dt>
+          <dd>{(offset > 0 ? "+" : "−") + span(Math.abs(offset))}</dd>
+        </>
+      )}
+      {warnings.map((warning) => (
+        <>
+          <dt>Warning</dt>
+          <dd>{warning}</dd>
+        </>
+      ))}
+    </dl>
+  );
+}
+
 function StrictMembers({ members, leader }: Strict) {
+  const hasZones = members.some((member) => member.zone);
   // A node that lost its disk is listed twice for a while, so its name is no key.
-  const rows = members.map(({ name, votes, up, lag }, at) => ({
+  const rows = members.map(({ name, zone, votes, up, lag }, at) => ({
     key: `${at}`,
     cells: [
       name,
+      ...(hasZones ? [zone ?? "–"] : []),
       !votes ? "learner" : up && name === leader ? "leader" : "voter",
       up ? <Tag tone="good">up</Tag> : <Tag tone="bad">away</Tag>,
       lag === null ? "–" : count(lag),
@@ -197,6 +227,7 @@ function StrictMembers({ members, leader }: Strict) {
   }));
   const heads = [
     { name: "Node" },
+    ...(hasZones ? [{ name: "Zone" }] : []),
     { name: "Role" },
     { name: "State" },
     { name: "Entries behind", number: true },

@@ -62,6 +62,11 @@ function App() {
     <Rights.Provider value={rights}>
       <header>
         <Verdict live={live} />
+        {live.connected && live.status.not_serving && (
+          <p class="verdict bad">
+            <strong role="status">not serving</strong> {live.status.not_serving}
+          </p>
+        )}
         <nav aria-label="Pages">
           <span class="product">Tombolo</span>
           {pages.map(([path, name]) => (

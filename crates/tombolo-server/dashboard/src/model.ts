@@ -29,7 +29,10 @@ export interface Strict {
   founded: boolean;
   leader: string | null;
   unavailable: string | null;
-  members: { name: string; votes: boolean; up: boolean; lag: number | null }[];
+  members: { name: string; zone: string | null; votes: boolean; up: boolean; lag: number | null }[];
+  survives: number | null;
+  warnings: string[];
+  clock_offset_ms: number;
   alarms: string[];
 }
 
@@ -43,6 +46,7 @@ export interface Status {
   now: number;
   verdict: "joining" | "alone" | "whole" | "converging" | "apart" | "stuck" | "down" | "split";
   verdict_line: string;
+  not_serving: string | null;
   missing: string[];
   members: Member[];
   links: Link[];

@@ -11,6 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
 use tombolo_platform::task;
+use tombolo_redis::DATABASES;
 
 use super::idle::Connection;
 use super::params::query_of;
@@ -18,8 +19,8 @@ use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
-use crate::databases::{NUMBERS, SETTINGS, USERS};
-use crate::operate;
+use crate::databases::{NUMBERS, SETTINGS, USERS, usual_number};
+use crate::{operate, strict};
 
 /// Streams a backup of all tables, or of one.
 pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
@@ -31,6 +32,9 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
         operate::table(&state.node, name)?;
     }
     let place = state.backups.take()?;
+    if query.table.is_none() {
+        strict::record_numbers(&state.node).await?;
+    }
     let backup = state.node.backup(query.table.as_deref()).await;
     let backup = backup.map_err(backup_error)?;
     let loan = Arc::clone(&state.backup_loan).try_acquire_owned();
@@ -65,6 +69,10 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     let state = &caller.state.clone();
     let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
     let _place = state.restores.take()?;
+    // A restore may create numbered databases, and give numbers.
+    if table.as_ref().is_none_or(|it| it == NUMBERS || usual_number(it).is_some_and(|it| it > 0)) {
+        (1..DATABASES).try_for_each(|number| operate::check_not_strict(&state.node, number))?;
+    }
     // The settings go with the declarations of the tables, which a restore does not change.
     let mut spared = vec![SETTINGS.to_owned()];
     // The users of the backup's time may have been deleted since, and their passwords revoked.

@@ -13,6 +13,11 @@ pub(super) async fn forget(Call(caller, query): Call<NameQuery>) -> Answer {
     Ok(response::field("forgotten", query.name))
 }
 
+pub(super) async fn remove(Call(caller, query): Call<NameQuery>) -> Answer {
+    let removed = caller.node().admin().remove(&query.name).await.map_err(OperationError::from)?;
+    Ok(response::field("removed", removed))
+}
+
 pub(super) async fn recover(Call(caller, query): Call<RecoverQuery>) -> Answer {
     if !query.accept_loss {
         return Err(bad("a recovery may lose acknowledged writes; add accept_loss=true"));

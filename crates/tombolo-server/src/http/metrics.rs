@@ -72,6 +72,8 @@ fn node(text: &mut Text, status: &Status) {
     text.single("tombolo_uptime_seconds", "Seconds since the node started.", uptime);
     let is_ready = u8::from(status.ready);
     text.single("tombolo_ready", "1 if /ready answers 200, else 0.", is_ready);
+    let serves = u8::from(status.not_serving.is_none());
+    text.single("tombolo_serving", "1 if /ready?majority answers 200, else 0.", serves);
     text.family("tombolo_verdict", "1 for the node's verdict on the cluster, else 0.");
     use Verdict::{Alone, Apart, Converging, Down, Joining, Split, Stuck, Whole};
     // Inactive verdicts get a sample too, because an alert cannot compare with a missing series.
@@ -351,6 +353,11 @@ fn strict(text: &mut Text, group: &StrictStatus) {
     text.single("tombolo_strict_voters", "Members that vote.", group.voters().count());
     let up = group.voters().filter(|voter| voter.up).count();
     text.single("tombolo_strict_voters_up", "Voters that this node reaches, itself included.", up);
+    let name = "tombolo_strict_failures_survived";
+    text.family(name, "Further voters that may fail, if this node reaches a majority.");
+    if let Some(survives) = group.survives {
+        text.sample(name, &[], survives);
+    }
     text.family("tombolo_strict_leader", "1 for the leader, if this node hears from one.");
     if let Some(leader) = &group.leader {
         text.sample("tombolo_strict_leader", &[("node", leader)], 1);

@@ -64,7 +64,9 @@ impl From<OperationError> for ApiError {
                 | WriteError::Json(_),
             ) => StatusCode::BAD_REQUEST,
             OperationError::Write(WriteError::MemoryFull) => StatusCode::INSUFFICIENT_STORAGE,
-            OperationError::Leader(..) => StatusCode::SERVICE_UNAVAILABLE,
+            OperationError::Leader(..) | OperationError::Uncertain(_) => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             OperationError::Conflict(_) | OperationError::Write(_) => StatusCode::CONFLICT,
         };
         Self::new(code, error.to_string())

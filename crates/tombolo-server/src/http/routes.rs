@@ -42,6 +42,7 @@ fn routes() -> Vec<Route> {
         post("/api/v1/tables/approve", like("tombolo|approve"), tables::approve),
         post("/api/v1/tables/choose", like("tombolo|choose"), tables::choose),
         post("/api/v1/members/forget", like("tombolo|forget"), members::forget),
+        post("/api/v1/members/remove", like("tombolo|remove"), members::remove),
         post("/api/v1/upgrade/finish", Everything, members::finish_upgrade),
         post("/api/v1/strict/recover", Everything, members::recover),
         get("/api/v1/conflicts", like("tombolo|conflicts"), conflicts::list),

@@ -10,6 +10,7 @@ use super::rights::Caller;
 use super::view::{DeclareQuery, NameQuery};
 use crate::declare::{self, DeclarationChanges, Field, PATIENCE};
 use crate::operate::{self, OperationError};
+use crate::{level15, strict};
 
 pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
     response::field("tables", caller.status().tables)
@@ -20,14 +21,18 @@ pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
     let declaration = changes(&query)?.declaration();
     declaration.check().map_err(bad)?;
     declare::check_room(caller.node(), &query.name).map_err(OperationError::from)?;
-    let created = declare::declare(caller.node(), &query.name, declaration, PATIENCE).await;
-    let table = created.map_err(|error| match error {
-        tombolo::CreateError::Invalid(_) | tombolo::CreateError::Field(_) => bad(error),
-        // All other errors depend on the cluster's state, such as a different declaration of the
-        // table.
-        other => ApiError::new(StatusCode::CONFLICT, other.to_string()),
-    })?;
-    operate::confirm_creation(&table).await?;
+    let node = caller.node();
+    let server = caller.state.settings.activity.server();
+    let is_fixed = |number| server.as_ref().is_some_and(|server| server.is_fixed(number));
+    if declaration.is_strict() && node.admin().logs_numbers() {
+        strict::create(node, &query.name, &declaration, None).await?;
+        return show(&caller, &query.name);
+    }
+    if !declaration.is_strict() {
+        strict::check_name(node, &query.name, is_fixed)?;
+    }
+    let created = declare::declare(node, &query.name, declaration, PATIENCE).await;
+    level15::confirm_creation(&created.map_err(OperationError::from)?).await?;
     show(&caller, &query.name)
 }
 

@@ -208,11 +208,20 @@ fn fill_discovery(status: &mut Status) {
 
 /// A status in which every field has a value.
 fn strict() -> StrictStatus {
-    let member = |votes, up, lag| StrictMember { name: "n2".into(), votes, up, lag: Some(lag) };
+    let member = |votes, up, lag| StrictMember {
+        name: "n2".into(),
+        zone: Some("eu".into()),
+        votes,
+        up,
+        lag: Some(lag),
+    };
     StrictStatus {
         founded: true,
         leader: Some("n1".into()),
         unavailable: None,
+        survives: Some(1),
+        warnings: vec!["w".into()],
+        clock_offset_ms: -5,
         members: vec![member(true, false, 9), member(false, true, 2)],
         applied: 9,
         log_bytes: 300,

@@ -49,26 +49,26 @@ impl Shared {
         settings.accept_writes_when_full();
         let tables = self.databases().into_iter().filter_map(|name| self.node.raw_table(&name));
         for table in tables {
-            self.give_policy(&table, evict)?;
+            self.give_policy(&table, evict).await?;
         }
         let receipt = settings.insert(POLICY.as_bytes(), evict.to_string().as_bytes(), None);
         Ok((settings, receipt.map_err(failure::of_write)?))
     }
 
     /// Alters a database, unless it is a bag or strict, and so cannot evict.
-    fn give_policy(&self, table: &RawTable, evict: Evict) -> Result<(), OperationError> {
+    async fn give_policy(&self, table: &RawTable, evict: Evict) -> Result<(), OperationError> {
         let old = table.declaration();
         if old.kind == Kind::Bag || table.is_strict() || old.evict == evict {
             return Ok(());
         }
-        Ok(self.node.admin().alter(table.name(), Declaration { evict, ..old })?)
+        Ok(self.node.admin().alter(table.name(), Declaration { evict, ..old }).await?)
     }
 
     /// Sets the policy with which this node was started, unless a node was started with it before.
     /// So a restart does not undo a later `CONFIG SET`.
     async fn apply_policy_at_start(&self) -> Result<(), Failure> {
         let Some(evict) = self.settings.maxmemory_policy else { return Ok(()) };
-        self.default_table.writable().await.map_err(failure::of_write)?;
+        self.joined().await;
         let settings = own_table(&self.node, SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(AT_START) != Some(evict) {
@@ -81,12 +81,14 @@ impl Shared {
 
     /// Gives the policy to databases that a node created before it had heard of the policy. One
     /// that was altered since keeps its own.
-    fn give_policy_to_new_databases(&self) -> Result<(), OperationError> {
+    async fn give_policy_to_new_databases(&self) -> Result<(), OperationError> {
         let Some(evict) = self.stored_policy(POLICY) else { return Ok(()) };
         let tables = (0..DATABASES).filter_map(|number| self.node.raw_table(&usual_name(number)));
         let others = tables.filter(|table| table.declaration().evict != evict);
-        let mut new = others.filter(|table| table.is_writable() && !table.was_altered());
-        new.try_for_each(|table| self.give_policy(&table, evict))
+        for new in others.filter(|table| table.is_writable() && !table.was_altered()) {
+            self.give_policy(&new, evict).await?;
+        }
+        Ok(())
     }
 }
 
@@ -99,7 +101,7 @@ pub(super) async fn keep_policy(shared: Arc<Shared>) {
     shared.has_set_policy.store(true, Relaxed);
     loop {
         tokio::time::sleep(CHECK).await;
-        if let Err(error) = shared.give_policy_to_new_databases() {
+        if let Err(error) = shared.give_policy_to_new_databases().await {
             tracing::warn!("a new database does not have the {POLICY}: {error}");
         }
     }

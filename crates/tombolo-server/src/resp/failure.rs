@@ -23,7 +23,7 @@ pub(crate) fn of_write(error: WriteError) -> Failure {
 }
 
 pub(crate) fn of_create(error: CreateError) -> Failure {
-    Failure::Other(format!("ERR {error}"))
+    OperationError::from(error).into()
 }
 
 /// Returns the reply to a request to the leader that was given `waited` in all.
@@ -59,6 +59,7 @@ impl From<OperationError> for Failure {
         match error {
             OperationError::Write(error) => of_write(error),
             OperationError::Leader(error, waited) => of_call(error, waited),
+            OperationError::Uncertain(text) => Failure::Other(format!("UNCERTAIN {text}")),
             other => Failure::Other(format!("ERR {other}")),
         }
     }

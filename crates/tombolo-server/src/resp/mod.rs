@@ -32,16 +32,17 @@ mod sources;
 pub(crate) mod statistics;
 mod tuning;
 
-use std::future::pending;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo::raw::RawTable;
@@ -61,6 +62,7 @@ use self::sentinel::Sentinel;
 use self::shared::Shared;
 use crate::accept::{Backlog, Failures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
+use crate::lock::lock;
 use crate::socket::Socket;
 
 pub use activity::Activity;
@@ -71,6 +73,11 @@ pub use settings::Settings;
 const GRACE: Duration = Duration::from_secs(2);
 /// Interval at which a strict database 0 is tried again, if the cluster cannot have it yet.
 const OPEN_AGAIN: Duration = Duration::from_millis(200);
+
+/// Time for which the first clients wait for a strict database 0, before they get an error.
+const OPENS_WITHIN: Duration = Duration::from_secs(3);
+/// Reply to them while the node waits for its cluster.
+const JOINING: &str = "-LOADING this node is waiting for its cluster, which has database 0\r\n";
 
 /// Idle time after which TCP keepalive probes begin. The connection ends if they go unanswered for
 /// the same time again. Both times are as in Redis.
@@ -154,6 +161,7 @@ async fn listen(
                 commands = shared.counters.end_second(commands);
                 shared.notifier.refresh();
                 shared.notifier.trim_caches();
+                shared.notifier.invalidate_unserved();
                 // Users can be changed on any node, and idle connections do not notice that by
                 // themselves.
                 let latest = shared.users.refresh();
@@ -217,13 +225,14 @@ impl Listeners {
 }
 
 /// Acts on what operators change on any node. A crash must not undo that: a revoked password would
-/// work again, and the clients of a strict table would get an empty database under its number.
+/// work again, and the clients of a table would get an empty database under its number.
 async fn follow_cluster(shared: Arc<Shared>) {
     tokio::join!(
         keep_saved(&shared.node, NUMBERS, || shared.close_renumbered()),
         keep_saved(&shared.node, USERS, || {}),
         keep_saved(&shared.node, SETTINGS, || {}),
         overruled::warn(&shared),
+        shared.follow_strict_tables(),
     );
 }
 
@@ -233,33 +242,67 @@ async fn watch_master(shared: Arc<Shared>) {
     }
 }
 
-/// Opens database 0. A strict one may have to wait for more nodes with a data directory, which may
-/// be starting. Clients are told that meanwhile.
+/// Opens database 0. A strict one may have to wait for more nodes, which may be starting. Clients
+/// are told so if that lasts.
 async fn open_default(
     listeners: &Listeners,
     node: &Node,
     settings: &Settings,
 ) -> Result<RawTable, CreateError> {
     let evict = settings.maxmemory_policy.unwrap_or_default();
-    let mut told = String::new();
-    loop {
-        // Do not wait for the table's first sync: clients get LOADING until it completes.
-        let why = match open(node, DEFAULT_TABLE, settings.consistency, evict, Duration::ZERO).await
-        {
-            Err(CreateError::Strict(why)) => why,
-            opened => return opened,
-        };
-        if why != told {
-            tracing::warn!("database 0 is not there yet: {why}");
-            told = why;
+    let told = Mutex::new(None);
+    let opening = async {
+        loop {
+            // Do not wait for the table's first sync: clients get LOADING until it completes.
+            let opened =
+                open(node, DEFAULT_TABLE, settings.consistency_of(0), evict, Duration::ZERO);
+            let why = match opened.await {
+                Err(
+                    CreateError::Strict(why)
+                    | CreateError::NoMajority(why)
+                    | CreateError::ShutOut(why),
+                ) => why,
+                Err(error @ CreateError::Uncertain(_)) => error.to_string(),
+                Ok(table) if !table.is_strict() && settings.strict_databases.contains(&0) => {
+                    let text = "strict-databases has 0, and database 0 exists and is not strict";
+                    return Err(CreateError::Strict(text.to_owned()));
+                }
+                opened => return opened,
+            };
+            if lock(&told).replace(why.clone()).is_none_or(|before| before != why) {
+                tracing::warn!("database 0 is not there yet: {why}");
+            }
+            tokio::time::sleep(OPEN_AGAIN).await;
         }
-        while let Ok(Ok(accepted)) = timeout(Duration::ZERO, listeners.accept()).await {
-            // Clients try the next Sentinel after a closed connection, but not all after an error.
-            if !accepted.is_sentinel {
-                refuse(accepted.stream, &format!("-TRYAGAIN {told}\r\n")).await;
+    };
+    let refusing = async {
+        let mut failures = Failures::new("Redis");
+        let began = Instant::now();
+        while lock(&told).is_none() && began.elapsed() < OPENS_WITHIN {
+            tokio::time::sleep(OPEN_AGAIN).await;
+        }
+        loop {
+            // The node may count as ready from the moment that it has the table.
+            let mut accept = pin!(listeners.accept());
+            let unless_opened = poll_fn(|cx| match node.raw_table(DEFAULT_TABLE) {
+                Some(_) => Poll::Pending,
+                None => accept.as_mut().poll(cx),
+            });
+            match unless_opened.await {
+                // Clients try the next Sentinel after a closed connection, but not all after an
+                // error.
+                Ok(Accepted { is_sentinel: true, .. }) => {}
+                Ok(Accepted { stream, .. }) => {
+                    let why = lock(&told).as_ref().map(|why| format!("-TRYAGAIN {why}\r\n"));
+                    refuse(stream, why.as_deref().unwrap_or(JOINING)).await;
+                }
+                Err(error) => failures.pause(&error).await,
             }
         }
-        tokio::time::sleep(OPEN_AGAIN).await;
+    };
+    tokio::select! {
+        opened = opening => opened,
+        never = refusing => never,
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo::{Consistency, Declaration};
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 
@@ -11,10 +12,15 @@ use super::failure;
 use super::own_tables::{own_table, save};
 use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
-use crate::declare::PATIENCE;
+use crate::declare::{PATIENCE, declare};
+use crate::operate::check_not_strict;
+use crate::{level15, strict};
 
-/// Interval at which a blank node is looked at again.
+/// Interval at which a node that does not know a database looks again.
 const LOOK: Duration = Duration::from_millis(10);
+
+/// Interval at which the numbers of strict tables are compared with the log.
+const RECONCILE: Duration = Duration::from_secs(1);
 
 impl Shared {
     /// Returns the table name for each database number, starting at 0.
@@ -29,64 +35,115 @@ impl Shared {
 
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
-        let is_blank = self.stays_blank().await;
-        self.numbers_known().await?;
-        let name = self.table_name(number);
-        // The number may be that of a strict table, whose clients must not get a second copy.
-        if is_blank && self.node.raw_table(&name).is_none() {
-            return Err(Failure::other(
-                "TRYAGAIN this node has started with an empty data directory, and does not know \
-                 the databases of its cluster yet; start or connect a majority of the nodes",
-            ));
+        let deadline = Instant::now() + PATIENCE;
+        let consistency = self.settings.consistency_of(number);
+        let is_logged = consistency == Consistency::Strict && self.node.admin().logs_numbers();
+        let mut name = loop {
+            let name = self.table_name(number);
+            let known = match self.node.raw_table(&name) {
+                Some(table) if table.is_strict() => break name,
+                _ if !self.knows_numbers() => Err(Failure::Loading),
+                // The number may be that of a strict table, whose clients must not get another.
+                None if !is_logged => check_not_strict(&self.node, number).map_err(Failure::from),
+                _ => break name,
+            };
+            match known {
+                Ok(()) => break name,
+                Err(failure) if Instant::now() >= deadline => return Err(failure),
+                Err(_) => tokio::time::sleep(LOOK).await,
+            }
+        };
+        if is_logged && self.node.raw_table(&name).is_none() {
+            let declaration = Declaration::database(consistency);
+            let created = strict::create(&self.node, &name, &declaration, Some(number)).await;
+            // Another node may have been first, with any table.
+            name = self.table_name(number);
+            if self.node.raw_table(&name).is_none() {
+                created?;
+            }
         }
-        open(&self.node, &name, self.settings.consistency, self.eviction_policy(), PATIENCE)
-            .await
-            .inspect(|table| self.notifier.opened(table))
-            .map_err(failure::of_create)
+        let opened = open(&self.node, &name, consistency, self.eviction_policy(), PATIENCE).await;
+        let table = opened.map_err(failure::of_create)?;
+        self.check_fixed(number, table.is_strict())?;
+        if self.lacks_logged_number(&table, number) {
+            strict::log_number(&self.node, &table, number).await?;
+        }
+        self.notifier.opened(&table);
+        Ok(table)
     }
 
-    /// Returns true if the node is blank, and its peers do not end that soon. A node is ready after
-    /// the sync with one peer, and blank until those with the others have ended too.
-    async fn stays_blank(&self) -> bool {
-        let deadline = Instant::now() + PATIENCE;
-        while self.node.admin().is_blank() {
-            let may_end = self.default_table.is_writable() && !self.node.other_nodes().is_empty();
-            if !may_end || Instant::now() >= deadline {
-                return true;
-            }
-            tokio::time::sleep(LOOK).await;
+    /// Returns true if another node could still serve another table under this number.
+    pub(crate) fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
+        let admin = self.node.admin();
+        admin.needs_logged_number(table)
+            && number > 0
+            && admin.strict_table_of(number).is_none()
+            && !admin.is_kept_strict(number)
+    }
+
+    /// Refuses another table under a number that the settings keep for a strict one.
+    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
+        if is_strict || !self.settings.strict_databases.contains(&number) {
+            return Ok(());
         }
-        false
+        Err(Failure::Other(format!(
+            "ERR strict-databases keeps database {number} for a strict table, and this one is not \
+             strict; drop it if it exists, or change the setting"
+        )))
+    }
+
+    /// Creates a table, and gives it a number. Succeeds for a table that exists with this
+    /// declaration, so that it can get a number later.
+    pub(crate) async fn create_table(
+        &self,
+        name: &str,
+        declaration: Declaration,
+        index: Option<u8>,
+    ) -> Result<(), Failure> {
+        let node = &self.node;
+        if name.starts_with(OWN_TABLES) && index.is_some() {
+            let text = "ERR the server's own tables have no number; SELECT them by name";
+            return Err(Failure::other(text));
+        }
+        if declaration.is_strict() && node.admin().logs_numbers() {
+            return Ok(strict::create(node, name, &declaration, index).await?);
+        }
+        if !declaration.is_strict() {
+            strict::check_name(node, name, |number| self.is_fixed(number))?;
+        }
+        let Some(index) = index.filter(|index| self.table_name(*index) != name) else {
+            let table = declare(node, name, declaration, PATIENCE).await;
+            return Ok(level15::confirm_creation(&table.map_err(failure::of_create)?).await?);
+        };
+        self.check_fixed(index, declaration.is_strict())?;
+        strict::check_free(node, index, name)?;
+        check_not_strict(node, index)?;
+        // Any node may create a strict table under such a number, and asks nobody.
+        let is_contested = self.is_fixed(index) && node.admin().logs_numbers();
+        let _reserved =
+            if is_contested { Some(strict::reserve(node, index, name).await?) } else { None };
+        let table = declare(node, name, declaration, PATIENCE).await.map_err(failure::of_create)?;
+        level15::check_number(node, &table, index)?;
+        self.give_number(index, name).await?;
+        // A strict table may have got the number meanwhile.
+        strict::check_free(node, index, name)?;
+        Ok(level15::confirm_creation(&table).await?)
+    }
+
+    /// Returns true if the settings keep a number for strict tables.
+    pub(crate) fn is_fixed(&self, number: u8) -> bool {
+        self.settings.consistency_of(number) == Consistency::Strict
     }
 
     /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
     /// table.
-    pub(crate) async fn give_number(&self, database: u8, name: &str) -> Result<(), Failure> {
-        if name.starts_with(OWN_TABLES) {
-            return Err(Failure::other(
-                "ERR the server's own tables have no number; SELECT them by name",
-            ));
-        }
+    async fn give_number(&self, database: u8, name: &str) -> Result<(), Failure> {
         let taken = |by: &str| {
             Failure::Other(format!(
                 "ERR the table is there, but database {database} is the table {by}: choose \
                  another number, or run `tombolo drop {by}` if nobody needs its keys"
             ))
         };
-        let usual = usual_name(database);
-        // Clients may already use a table such as `db7` as database 7. Reassigning the number would
-        // show them another table's records.
-        if self.node.raw_table(&usual).is_some() {
-            return if usual == name { Ok(()) } else { Err(taken(&usual)) };
-        }
-        let is_strict = self.node.raw_table(name).is_some_and(|table| table.is_strict());
-        let is_new = is_strict && self.table_name(database) != name;
-        if let Some(away) = is_new.then(|| self.node.status().unavailable.pop()).flatten() {
-            return Err(Failure::Other(format!(
-                "TRYAGAIN the table is there, but {away} is away, and would give its clients \
-                 another table as database {database}; start it, or run `tombolo forget {away}`"
-            )));
-        }
         let numbers = own_table(&self.node, NUMBERS).await?;
         let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
         let key = database.to_string().into_bytes();
@@ -103,19 +160,28 @@ impl Shared {
         }
     }
 
-    /// Closes the connections whose number has passed to another table, by a restore or at the end
-    /// of a split. Otherwise the clients of one database would use two tables.
+    /// Closes the connections whose number or name has passed to another table, by a restore or at
+    /// the end of a split. Otherwise the clients of one database would use two tables.
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
+        let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
         for client in self.registry.clients() {
             let details = client.details();
-            let Some(number) = details.number else { continue };
-            let [was, is] = [&details.table, &names[usize::from(number)]];
+            let was = &details.table;
+            let now = details.number.map(|number| (number, &names[usize::from(number)]));
             // The clients of a dropped table keep getting errors, instead of an empty database.
-            if was != is && *is != usual_name(number) {
+            let is_given = |number: u8, is: &str| is != usual_name(number) || is_strict(is);
+            let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
+            if let Some((number, is)) = is {
                 tracing::warn!(
                     "closed the Redis connection of {}: database {number} is the table {is} now. \
                      What it has written stays in the table {was}",
+                    client.address
+                );
+                client.kill();
+            } else if !client.is_sentinel && !details.is_strict && is_strict(was) {
+                tracing::warn!(
+                    "closed the Redis connection of {}: {was} is strict",
                     client.address
                 );
                 client.kill();
@@ -123,21 +189,44 @@ impl Shared {
         }
     }
 
-    /// Waits until this node knows all assigned database numbers. Before it has joined its cluster,
-    /// a number could resolve to the wrong table.
-    pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
-        let known = async {
-            self.default_table.writable().await?;
-            match self.node.raw_table(NUMBERS) {
-                Some(numbers) => numbers.writable().await,
-                // The node has joined by now, so a missing table means that no number was ever
-                // assigned.
-                None => Ok(()),
+    /// Acts on the changes of the strict tables. Never returns.
+    pub(super) async fn follow_strict_tables(&self) {
+        let closing = async {
+            let mut version = 0;
+            loop {
+                version = self.node.admin().strict_tables_changed(version).await;
+                self.close_renumbered();
             }
         };
-        tokio::time::timeout(PATIENCE, known)
-            .await
-            .map_err(|_| Failure::Loading)?
-            .map_err(failure::of_write)
+        let reconciling = async {
+            loop {
+                tokio::time::sleep(RECONCILE).await;
+                strict::reconcile(&self.node).await;
+            }
+        };
+        tokio::join!(closing, reconciling);
+    }
+
+    /// Returns true if this node knows all assigned database numbers. Before it has joined its
+    /// cluster, a number could resolve to the wrong table.
+    fn knows_numbers(&self) -> bool {
+        self.node.has_joined() && self.node.raw_table(NUMBERS).is_none_or(|it| it.is_writable())
+    }
+
+    /// Waits until this node knows all assigned database numbers.
+    pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
+        let known = async {
+            while !self.knows_numbers() {
+                tokio::time::sleep(LOOK).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, known).await.or(Err(Failure::Loading))
+    }
+
+    /// Waits until this node has joined its cluster.
+    pub(super) async fn joined(&self) {
+        while !self.node.has_joined() {
+            tokio::time::sleep(10 * LOOK).await;
+        }
     }
 }

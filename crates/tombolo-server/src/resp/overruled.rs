@@ -12,9 +12,9 @@ use crate::databases::usual_name;
 /// Interval at which the settings are compared with the cluster.
 const CHECK: Duration = Duration::from_secs(1);
 
-/// Logs each difference when it arises. Returns only if the node ends before it has joined.
+/// Logs each difference when it arises. Never returns.
 pub(super) async fn warn(shared: &Shared) {
-    let Ok(()) = shared.default_table.writable().await else { return };
+    shared.joined().await;
     let mut told = Vec::new();
     let mut of_users = Vec::new();
     let mut compared = None;
@@ -34,12 +34,12 @@ pub(super) async fn warn(shared: &Shared) {
 }
 
 fn of_databases(shared: &Shared) -> Vec<String> {
-    let consistency = shared.settings.consistency;
     let policy = shared.settings.maxmemory_policy.filter(|_| shared.has_set_policy.load(Relaxed));
     let mut found = Vec::new();
     for number in 0..DATABASES {
         let Some(table) = shared.node.raw_table(&usual_name(number)) else { continue };
         let declared = table.declaration();
+        let consistency = shared.settings.consistency_of(number);
         if declared.consistency != consistency {
             found.push(format!(
                 "--consistency {consistency} does not apply to database {number}, which exists and \

@@ -1,5 +1,7 @@
 //! The tables in which the server keeps its users, scripts, functions and settings.
 
+use std::io;
+
 use tombolo::raw::{Filter, RawTable};
 use tombolo::{Declaration, Node};
 use tombolo_redis::protocol::Failure;
@@ -15,7 +17,8 @@ pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failu
 
 /// Puts a change of one of these tables on this node's disk, before a client is told of it.
 pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
-    node.admin().save(name).await.map_err(|error| {
+    let saved = tokio::time::timeout(PATIENCE, node.admin().save(name)).await;
+    saved.unwrap_or_else(|_| Err(io::Error::other("its disk hangs"))).map_err(|error| {
         Failure::Other(format!(
             "ERR the change applies, but this node cannot save it: {error}; mend its data \
              directory, and send the command again"

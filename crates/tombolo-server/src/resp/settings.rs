@@ -38,6 +38,8 @@ pub struct Settings {
     /// Consistency of the numbered databases that this node creates. An existing database keeps
     /// its own.
     pub consistency: Consistency,
+    /// Database numbers under which this node serves only strict tables.
+    pub strict_databases: Vec<u8>,
     /// Eviction policy of all numbered databases of the cluster. It applies once, and again only
     /// after a node was started with another.
     pub maxmemory_policy: Option<Evict>,
@@ -60,6 +62,13 @@ pub struct Settings {
     pub refusals: Arc<Log>,
 }
 
+impl Settings {
+    /// Returns the consistency with which this node creates a numbered database.
+    pub(crate) fn consistency_of(&self, number: u8) -> Consistency {
+        if self.strict_databases.contains(&number) { Consistency::Strict } else { self.consistency }
+    }
+}
+
 impl Default for Settings {
     fn default() -> Settings {
         Settings {
@@ -73,6 +82,7 @@ impl Default for Settings {
             max_reply: 256 << 20,
             max_unread: 32 << 20,
             consistency: Consistency::Ordered,
+            strict_databases: Vec::new(),
             maxmemory_policy: None,
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),

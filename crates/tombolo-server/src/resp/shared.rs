@@ -26,11 +26,13 @@ use super::sentinel::Sentinel;
 use super::settings::Settings;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
+use crate::databases::DEFAULT_TABLE;
 
 pub(crate) struct Shared {
     pub(crate) node: Node,
     pub(crate) commands: &'static CommandTable,
-    pub(crate) default_table: RawTable,
+    /// Database 0 as it was at the start. A strict table may have taken its place since.
+    first_table: RawTable,
     pub(crate) settings: Settings,
     /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
     /// off.
@@ -117,10 +119,15 @@ impl Blocked {
 }
 
 impl Shared {
+    /// Returns database 0.
+    pub(crate) fn default_table(&self) -> RawTable {
+        self.node.raw_table(DEFAULT_TABLE).unwrap_or_else(|| self.first_table.clone())
+    }
+
     pub(crate) fn new(
         node: Node,
         commands: &'static CommandTable,
-        default_table: RawTable,
+        first_table: RawTable,
         settings: Settings,
         port: u16,
         sentinel: Option<Sentinel>,
@@ -138,7 +145,7 @@ impl Shared {
             notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
             node,
             commands,
-            default_table,
+            first_table,
             settings,
             idle_timeout: idle_timeout.into(),
             has_set_policy: AtomicBool::new(false),

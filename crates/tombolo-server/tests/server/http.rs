@@ -36,6 +36,7 @@ fn both_hold(servers: &[Server], key: &[u8], expected: Option<&[u8]>) {
 #[apply(simulated)]
 fn health_readiness_and_the_status() {
     let server = server();
+    server.connect().ask("ping", "+PONG|");
     assert_eq!(web::request(server.http, "GET", "/health", "", ""), (200, "alive\n".to_owned()));
     assert_eq!(get(server.http, "/ready"), (200, json!({ "ready": true, "missing": [] })));
     let (code, status) = get(server.http, "/api/v1/status");

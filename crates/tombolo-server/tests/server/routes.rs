@@ -18,7 +18,7 @@ fn requests(server: &Server, table: &str) -> Vec<String> {
             "status" | "status/live" | "slowlog" | "tables" | "upgrade/finish" => "",
             "strict/recover" | "drills/cut" | "drills/heal" => "",
             "drills/rehearse" => "on=false",
-            "members/forget" => "name=nobody",
+            "members/forget" | "members/remove" => "name=nobody",
             "record" | "record/members" | "records/delete" => "table=T&key=k",
             "records/set" | "conflicts/resolve" => "table=T&key=k&value=v",
             "records" | "watch" | "conflicts" | "converged" | "digest" => "table=T",

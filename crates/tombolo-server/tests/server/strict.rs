@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tempfile::TempDir;
 use tombolo::{Consistency, Evict, Node};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
+use crate::support::fleet::insist;
 use crate::support::web::{get, post, refused};
 use crate::support::{Client, Server, heal, strict_trio, until, whole};
 
@@ -30,16 +31,6 @@ fn isolate(servers: &[Server], name: &str) {
         alone.node.admin().cut(other.node.name()).unwrap();
     }
     until("the node is alone", || alone.node.status().links.is_empty());
-}
-
-/// Repeats a command until it is not refused.
-fn insist(client: &mut Client, line: &str) -> Value {
-    let mut reply = Value::Null;
-    until(line, || {
-        reply = client.call(line);
-        reply.get("error").is_none()
-    });
-    reply
 }
 
 #[apply(simulated)]
@@ -227,21 +218,6 @@ fn a_full_strict_table_refuses_writes_whatever_the_eviction_policy_is() {
     assert_eq!(client.call("dbsize"), written);
     client.ask("flushdb", "+OK|");
     insist(&mut client, &format!("set k {value}"));
-}
-
-#[test]
-fn every_node_saves_the_number_of_a_new_table_without_waiting_for_its_interval() {
-    let (dir, servers) = trio();
-    servers[1].connect().ask("tombolo create jobs consistency strict index 7", "+OK|");
-    let has_saved = |name: &str| {
-        let files = std::fs::read_dir(dir.path().join(name)).unwrap().flatten();
-        files.filter_map(|file| std::fs::read(file.path()).ok()).any(|bytes| {
-            let text = String::from_utf8_lossy(&bytes);
-            text.contains("tombolo:databases") && text.contains("jobs")
-        })
-    };
-    assert!(has_saved("n2"));
-    until("the others have saved it", || has_saved("n1") && has_saved("n3"));
 }
 
 #[apply(simulated)]

@@ -2,7 +2,8 @@
 //!
 //! If [`Progress::has`](tombolo_core::Progress::has) says that a peer has an op of this process,
 //! the peer has applied it. Once every link has acknowledged a write, it has been applied by every
-//! peer that was linked at the time of the write, and is still linked through the same link.
+//! peer that was linked at the time of the write, is still linked through the same link, and is not
+//! silent.
 
 use super::{Checked, Violation};
 use crate::process::Process;
@@ -73,9 +74,11 @@ pub(super) fn remember(
     let done = truth.waiting.partition_point(|(seq, _)| *seq <= told.done_up_to);
     for (seq, links) in truth.waiting.drain(..done).collect::<Vec<_>>() {
         for (peer, link) in links {
-            // No writer waits for a peer whose link has broken since.
+            // No writer waits for a peer whose link has broken since, or that is silent now.
             let still = world.network.up(process, peer) == Some(link);
-            if still && !world.procs[peer].has(table, Dot { origin: me, seq }) {
+            let is_silent =
+                world.network.link(process, peer).is_some_and(|it| it.skips[it.side(process)]);
+            if still && !is_silent && !world.procs[peer].has(table, Dot { origin: me, seq }) {
                 let slots = vec![world.procs[process].slot, world.procs[peer].slot];
                 let text = format!("write {seq} of n{} lacks n{}", slots[0], slots[1]);
                 return Err(Violation { invariant: "acknowledged by all", slots, text });

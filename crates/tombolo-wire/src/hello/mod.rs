@@ -52,7 +52,7 @@ use tombolo_core::{Member, Millis, NodeId};
 pub const MAGIC: [u8; 4] = *b"TMBL";
 
 /// Highest version of the protocol between nodes that this release speaks.
-pub const PROTOCOL: u16 = 15;
+pub const PROTOCOL: u16 = 16;
 
 /// Lowest version that this release speaks: the highest of the release before, if there is one.
 pub const OLDEST_PROTOCOL: u16 = 15;
@@ -109,8 +109,8 @@ pub struct Hello {
     pub encrypts: bool,
     /// Current time by the dialer's clock.
     pub clock: Millis,
-    /// Fields that a later release has added. This release sends none and skips them, but the
-    /// proofs cover them.
+    /// Fields beyond those of level 15. A release skips those that it does not know, but the proofs
+    /// cover them.
     pub more: Vec<u8>,
 }
 
@@ -133,8 +133,8 @@ pub struct Welcome {
     pub encrypts: bool,
     /// Current time by the acceptor's clock.
     pub clock: Millis,
-    /// Fields that a later release has added. This release sends none and skips them, but the
-    /// proofs cover them.
+    /// Fields beyond those of level 15. A release skips those that it does not know, but the proofs
+    /// cover them.
     pub more: Vec<u8>,
 }
 
@@ -183,6 +183,8 @@ pub struct Identity {
     pub address: String,
     /// True if the node wants its links encrypted.
     pub encrypts: bool,
+    /// See [`Hello::more`].
+    pub more: Vec<u8>,
 }
 
 impl Identity {
@@ -199,7 +201,7 @@ impl Identity {
             key,
             encrypts: self.encrypts,
             clock,
-            more: Vec::new(),
+            more: self.more.clone(),
         }
     }
 
@@ -214,7 +216,7 @@ impl Identity {
             key,
             encrypts: self.encrypts,
             clock,
-            more: Vec::new(),
+            more: self.more.clone(),
         }
     }
 }

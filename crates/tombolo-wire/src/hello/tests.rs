@@ -5,6 +5,7 @@ use super::*;
 fn identity(name: &str) -> Identity {
     Identity {
         level: PROTOCOL,
+        more: Vec::new(),
         clusters: vec!["prod".to_owned()],
         id: NodeId { name: name.to_owned(), started: 1_000_000 },
         address: format!("{name}:7381"),

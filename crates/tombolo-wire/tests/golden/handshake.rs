@@ -3,7 +3,7 @@
 use super::{MEMBER, assert_bytes, hex, member};
 use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::hello::{
-    Handshake, Hello, Lane, PROTOCOL, Refusal, Welcome, decode_handshake, encode_handshake,
+    Handshake, Hello, Lane, OLDEST_PROTOCOL, Refusal, Welcome, decode_handshake, encode_handshake,
     encode_opening, split_opening,
 };
 use tombolo_wire::{Frame, MAX_FRAME, Release, Releases, decode_frame, encode_releases, split};
@@ -20,7 +20,7 @@ fn check_handshake(message: Handshake, golden: &str) {
 #[test]
 fn hello_after_the_magic_bytes() {
     let hello = Handshake::Hello(Hello {
-        protocol: PROTOCOL,
+        protocol: OLDEST_PROTOCOL,
         speaks: 14..=16,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
@@ -62,7 +62,7 @@ fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
 #[test]
 fn welcome() {
     let welcome = Handshake::Welcome(Welcome {
-        protocol: PROTOCOL,
+        protocol: OLDEST_PROTOCOL,
         speaks: 14..=16,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,

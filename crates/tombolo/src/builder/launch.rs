@@ -3,20 +3,22 @@
 use super::NodeBuilder;
 use crate::callback::events::{Hook, NodeEvent};
 use crate::clock::{now, steady, unix_micros};
-use crate::engine::parts::membership::Expected;
+use crate::engine::parts::membership::{Expected, Past};
 use crate::engine::parts::tables::registry::{Host, Registry};
 use crate::engine::parts::upgrade;
 use crate::engine::{Engine, Setup, tasks};
 use crate::handle::Handle;
 use crate::mesh::handshake::Local;
+use crate::mesh::profile::Profile;
 use crate::mesh::pulse::Pulse;
 use crate::mesh::throttle::Throttle;
 use crate::model::start_error::StartError;
-use crate::node::Node;
 use crate::node::departure::Departure;
+use crate::node::{Node, removal};
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
 use crate::strict;
+use parking_lot::Mutex;
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -93,18 +95,23 @@ impl NodeBuilder {
         let (backends, expected) = self.backends()?;
         let name = self.name.take().unwrap_or_else(|| default_name(&address));
         check_name(&name)?;
-        self.clusters.iter().try_for_each(|name| check_name(name))?;
+        self.clusters.iter().chain(&self.zone).try_for_each(|name| check_name(name))?;
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
         let dir = self.data_dir.take();
-        let level = dir.as_deref().map_or(Ok(OLDEST_PROTOCOL), kept_level)?;
+        let level = dir.as_deref().map_or(Ok(None), kept_level)?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
-        let is_blank = found.as_ref().is_some_and(Found::is_empty) && !self.begin.at_once;
+        let past = match found.as_ref().is_some_and(Found::is_empty) {
+            _ if self.begin.at_once => Past::None,
+            true => Past::Lost,
+            false => Past::Outdated,
+        };
+        let logged_names = found.as_ref().map(Found::logged_names).unwrap_or_default();
         let (predecessor, id) = next_process(name, found.as_ref(), self.started_after);
         let local = self.local(runtime, id, clusters, address, level).await?;
-        let setup = self.setup(local, predecessor, expected, is_blank);
+        let setup = self.setup(local, predecessor, expected, past);
         let (engine, orders) = Engine::new(setup, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
         if let (Some(keeper), Some(found)) = (&snapshots, found) {
@@ -113,12 +120,13 @@ impl NodeBuilder {
             blocking(runtime, move || loader.load(&into, found)).await??;
             engine.spawn_vital(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
-        let strict = strict::start(&engine, dir);
+        let strict = strict::start(&engine, dir.clone(), logged_names);
         engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), Arc::clone(&strict)));
         let pulse =
             Pulse::start(Arc::clone(engine.mesh()), self.detector).map_err(StartError::Thread)?;
         let handle = Handle::new(Arc::clone(&engine), strict, thread);
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
+        node.leave_when_removed(dir);
         spawn_hooks(&node, self.hooks, self.down_hooks);
         tasks::start(&engine, listener, orders, pulse, backends);
         Ok(node)
@@ -130,7 +138,7 @@ impl NodeBuilder {
         local: Local,
         predecessor: Option<NodeId>,
         expected: Expected,
-        is_blank: bool,
+        past: Past,
     ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
@@ -167,7 +175,7 @@ impl NodeBuilder {
             detector,
             begin_after,
             expected,
-            is_blank,
+            past,
         }
     }
 
@@ -190,7 +198,7 @@ impl NodeBuilder {
         id: NodeId,
         clusters: Vec<String>,
         address: String,
-        level: u16,
+        level: Option<u16>,
     ) -> Result<Local, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
         let stretch = move || given.iter().map(Secret::stretched).collect();
@@ -207,7 +215,12 @@ impl NodeBuilder {
         };
         Ok(Local {
             id,
-            level: Arc::new(level.into()),
+            level: Arc::new(level.unwrap_or(OLDEST_PROTOCOL).into()),
+            profile: Arc::new(Mutex::new(Profile {
+                is_new: level.is_none(),
+                zone: self.zone.take(),
+                strict_numbers: std::mem::take(&mut self.strict_numbers),
+            })),
             clusters,
             address,
             secrets,
@@ -266,7 +279,7 @@ fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Departure>
 }
 
 /// Reads the level that the previous process left.
-fn kept_level(dir: &Path) -> Result<u16, StartError> {
+fn kept_level(dir: &Path) -> Result<Option<u16>, StartError> {
     let file = dir.join(upgrade::FILE);
     upgrade::read_level(&file).map_err(|reason| StartError::Unreadable { file, reason })
 }
@@ -285,6 +298,7 @@ fn open_snapshots(
     clusters: &[String],
 ) -> Result<(Arc<Keeper>, Found), StartError> {
     let failed = |error| StartError::Snapshots { dir: dir.clone(), error };
+    removal::check(&dir)?;
     let keeper = Keeper::open(dir.clone(), every).map_err(failed)?;
     let found = keeper.check(clusters)?;
     strict::check(&dir)?;

@@ -25,6 +25,8 @@ use tombolo_wire::hello::Secret;
 /// Settings of a node. Every setting has a default. [`NodeBuilder::start`] starts the node.
 pub struct NodeBuilder {
     name: Option<String>,
+    zone: Option<String>,
+    strict_numbers: Vec<u8>,
     clusters: Vec<String>,
     listen: SocketAddr,
     advertise: Option<String>,
@@ -76,6 +78,8 @@ impl Default for NodeBuilder {
     fn default() -> Self {
         NodeBuilder {
             name: None,
+            zone: None,
+            strict_numbers: Vec::new(),
             clusters: vec!["tombolo".to_owned()],
             listen: SocketAddr::from(([127, 0, 0, 1], 7381)),
             advertise: None,
@@ -300,6 +304,24 @@ impl NodeBuilder {
     #[must_use]
     pub fn max_drift(mut self, drift: Duration) -> Self {
         self.max_drift = drift;
+        self
+    }
+
+    /// Says where the node stands: in a zone such as `eu`, or a zone of a site such as `eu/a`. The
+    /// voters of the strict tables are spread over sites and zones. Empty parts are left out.
+    /// Default: a zone that no other node has.
+    #[must_use]
+    pub fn zone(mut self, zone: &str) -> Self {
+        self.zone = Some(zone.trim_matches('/').to_owned()).filter(|zone| !zone.is_empty());
+        self
+    }
+
+    /// Promises the other nodes that a server on this one gives its clients no new table under
+    /// these database numbers, except a strict one. If all members promise that, a strict table
+    /// gets such a number while some are away. Default: none.
+    #[must_use]
+    pub fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
+        self.strict_numbers = numbers.into_iter().collect();
         self
     }
 

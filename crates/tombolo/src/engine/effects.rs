@@ -7,7 +7,9 @@ use crate::engine::{Engine, trace};
 use crate::shared::SharedTable;
 use crate::swim::{Swim, SwimError};
 use std::sync::Arc;
-use tombolo_core::{Declaration, DeclareError, Effect, Event, Millis, Node};
+use tombolo_core::{
+    Declaration, DeclarationMismatch, DeclareError, Effect, Event, Millis, Node, TableView,
+};
 
 impl Engine {
     /// Hands an event to the node machine, and carries out the effects in their order.
@@ -24,21 +26,70 @@ impl Engine {
         self.carry_out(node, effects);
     }
 
-    /// Declares a table, and returns its first fragment.
+    /// Declares a table, and returns its first fragment. `None` if only the log of the strict
+    /// tables can create it, or if a table of that log is still in its way.
     pub(crate) fn create(
         self: &Arc<Self>,
         name: &str,
         declaration: Declaration,
-    ) -> Result<Arc<SharedTable>, DeclareError> {
+    ) -> Result<Option<Arc<SharedTable>>, DeclareError> {
         // The node machine may wait for a large transaction, and most tables are open already.
         let is_same = |table: &Arc<SharedTable>| *table.declaration() == declaration;
         if let Some(table) = self.tables.named(name).filter(is_same) {
-            return Ok(table);
+            return Ok(Some(table));
         }
         let mut node = self.driver.lock();
+        let id = node.id_of(name);
+        if let Some(table) =
+            self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
+        {
+            if is_same(&table) || table.epochs().knew(&declaration) {
+                return Ok(Some(table));
+            }
+            let theirs = (*table.declaration()).clone();
+            let peer = self.me().name.clone();
+            let found = DeclarationMismatch { table: name.into(), peer, ours: declaration, theirs };
+            return Err(DeclareError::Mismatch(Box::new(found)));
+        }
+        let is_for_the_log = declaration.is_strict() && self.has_logged_catalog();
+        if node.declared(id).is_none() && (is_for_the_log || self.table(id).is_some()) {
+            return Ok(None);
+        }
         let (id, effects) = node.create(steady(), name, declaration)?;
         self.carry_out(&node, effects);
-        Ok(self.table(id).expect("it was made above"))
+        Ok(self.table(id))
+    }
+
+    /// Returns true if strict tables are created, altered and dropped by their log.
+    pub(crate) fn has_logged_catalog(&self) -> bool {
+        self.upgrade.usable_level() > 15
+    }
+
+    /// Returns the views of all fragments of a table. None if it is withdrawn.
+    pub(crate) fn views_of(&self, table: &SharedTable) -> Vec<TableView> {
+        let node = self.driver.lock();
+        match node.declared(table.id()) {
+            _ if table.is_withdrawn() => Vec::new(),
+            Some(_) => node.views_of(table.declared_name()),
+            None => vec![self.view_of_logged(table)],
+        }
+    }
+
+    /// Returns the view of a strict table, which all nodes have by their log.
+    pub(crate) fn view_of_logged(&self, table: &SharedTable) -> TableView {
+        TableView {
+            id: table.id(),
+            name: table.name().to_owned(),
+            fragment: 0,
+            declaration: (*table.declaration()).clone(),
+            writable: table.is_writable(),
+            missing: Vec::new(),
+            mismatches: Vec::new(),
+            held: Vec::new(),
+            epoch: table.epochs().current(),
+            carried_by: self.mesh().links().iter().map(|link| link.incarnation).collect(),
+            paused: false,
+        }
     }
 
     /// Runs a command on the node machine, and carries out the effects.

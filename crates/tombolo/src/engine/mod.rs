@@ -5,6 +5,8 @@
 mod effects;
 mod leases;
 mod linking;
+#[cfg(feature = "strict")]
+mod logged;
 mod notice;
 pub(crate) mod parts;
 mod reader;
@@ -30,7 +32,7 @@ use parts::discovery::DiscoveryState;
 use parts::driver::Driver;
 use parts::life::Life;
 use parts::links::Links;
-use parts::membership::{Expected, Membership, Timers};
+use parts::membership::{Expected, Membership, Past, Timers};
 use parts::tables::Tables;
 use parts::tables::registry::{Host, Registry};
 use parts::upgrade::Upgrade;
@@ -68,8 +70,7 @@ pub(crate) struct Setup {
     pub(crate) detector: Detector,
     pub(crate) begin_after: Option<Duration>,
     pub(crate) expected: Expected,
-    /// True if the node starts with an empty data directory.
-    pub(crate) is_blank: bool,
+    pub(crate) past: Past,
 }
 
 /// Work that an engine hands to its tasks.
@@ -85,7 +86,7 @@ impl Engine {
         let me = local.id.clone();
         assert_eq!(node.members().me().member.id, me, "machine and handshakes name one process");
         let links = Links::new(me.incarnation(), &common, setup.detector, setup.throttle);
-        let (membership, timers) = Membership::new(&local, &links, setup.expected, setup.is_blank);
+        let (membership, timers) = Membership::new(&local, &links, setup.expected, setup.past);
         let upgrade = Upgrade::new(&local);
         let (admission, addresses) = Admission::new(local);
         let overdue_after = setup.detector.overdue_after();

@@ -122,6 +122,7 @@ impl Engine {
     fn forgotten(&self, node: &str) {
         tracing::info!(node, "the node is forgotten");
         self.membership.downs().forget(node);
+        self.membership.set_profile(node, None);
         self.tables.forget_syncs(node);
         // Each snapshot has the members.
         self.tables.all().iter().for_each(|table| self.tables.save_soon(table.name()));
@@ -159,7 +160,7 @@ impl Engine {
         // Use another task, because the caller holds the node's lock, which `views_of` needs.
         let engine = Arc::clone(self);
         self.life.runtime().spawn(async move {
-            let fragments = engine.driver.lock().views_of(&table);
+            let fragments = engine.table(id).map(|it| engine.views_of(&it)).unwrap_or_default();
             let is_there = !fragments.is_empty();
             if is_there && fragments.iter().all(|view| view.missing.is_empty()) {
                 engine.callbacks.tell(NodeEvent::Complete { table });

@@ -98,7 +98,7 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
             engine.membership.refresh_ages(&engine.links);
         }
         engine.forget_name_refusal(REFUSAL_OVER);
-        engine.membership.check_blank(&engine.driver, &engine.links);
+        engine.membership.check_unsure(&engine.driver, &engine.links);
         // A reading from before a long wait for the lock would look like a jump of the clock.
         engine.handle_in(&mut engine.driver.lock(), Event::Tick { wall: wall() });
         // Writers that have waited since the last tick set their timeouts only now.

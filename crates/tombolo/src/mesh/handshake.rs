@@ -14,6 +14,8 @@
 mod tests;
 
 use super::noise::{self, Cipher, Exchange, Forged};
+use super::profile::Profile;
+use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -59,6 +61,7 @@ pub(crate) struct Local {
     pub(crate) id: NodeId,
     /// The version of the protocol that this node writes.
     pub(crate) level: Arc<AtomicU16>,
+    pub(crate) profile: Arc<Mutex<Profile>>,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
     /// The address at which this node can be dialled.
@@ -93,6 +96,9 @@ pub(crate) struct Peer {
     pub(crate) id: NodeId,
     /// The address at which the peer says that it can be dialled.
     pub(crate) address: String,
+    /// The version of the protocol that the peer writes.
+    pub(crate) level: u16,
+    pub(crate) profile: Profile,
     /// The lane that this connection carries.
     pub(crate) lane: Lane,
     /// The dialer's number of the link, the same for all lanes.
@@ -265,6 +271,8 @@ async fn dialling(
     Ok(Peer {
         outdated: local.outdated(secret, &hello, &welcome),
         cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        level: welcome.protocol,
+        profile: Profile::decode(&welcome.more),
         id: welcome.id,
         address: welcome.address,
         lane,
@@ -317,6 +325,8 @@ async fn accepting(
     Ok(Peer {
         outdated: local.outdated(secret, &hello, &welcome),
         cipher: talk.cipher.take().filter(|_| hello.encrypts || welcome.encrypts),
+        level: hello.protocol,
+        profile: Profile::decode(&hello.more),
         id: hello.id,
         address: hello.address,
         lane: hello.lane,
@@ -338,6 +348,7 @@ impl Local {
             id: self.id.clone(),
             address: self.address.clone(),
             encrypts: self.encrypts,
+            more: self.profile.lock().encode(),
         }
     }
 

@@ -10,6 +10,7 @@ pub(crate) mod link;
 pub(crate) mod noise;
 pub(crate) mod packets;
 mod pauses;
+pub(crate) mod profile;
 pub(crate) mod pulse;
 pub(crate) mod security;
 mod silence;

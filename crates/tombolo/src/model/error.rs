@@ -218,6 +218,9 @@ pub enum StopReason {
     /// A task that the node cannot do without has panicked. That is a bug of Tombolo.
     #[error("an internal check has failed: start the node again, and report the panic in its log")]
     Panicked,
+    /// An operator has [removed](crate::admin::Admin::remove) the node. It has left in order.
+    #[error("the node was removed from its cluster")]
+    Removed,
     /// [`Node::leave`](crate::Node::leave) was called.
     #[error("the node left the cluster")]
     Left,

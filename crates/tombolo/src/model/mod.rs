@@ -6,6 +6,7 @@ pub(crate) mod memory;
 pub(crate) mod receipt;
 pub(crate) mod record;
 pub(crate) mod start_error;
+pub(crate) mod unchanged;
 
 /// Implements `Debug` for a handle type, showing only the fields that identify it.
 macro_rules! debug_as {

@@ -31,7 +31,7 @@ pub enum StartError {
     /// The advertised address is not `HOST:PORT`.
     #[error("cannot advertise: {0}")]
     Advertise(AddressError),
-    /// The name of the node or of the cluster is not valid.
+    /// The name of the node, of its zone or of the cluster is not valid.
     #[error("{0:?} cannot be a name: it takes 1 to {MAX_NAME} bytes without control characters")]
     Name(String),
     /// The builder accepts more secrets or cluster names than a handshake can carry.

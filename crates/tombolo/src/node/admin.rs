@@ -1,7 +1,10 @@
 //! Administrative operations.
 
 use super::{Node, check_fields};
+use crate::model::error::WriteError;
+use crate::model::unchanged::Unchanged;
 use crate::snapshot::CatchingUp;
+use crate::table::RawTable;
 use std::convert::Infallible;
 use tombolo_core::{AdminError, Declaration, Encoding};
 use tombolo_data::Records;
@@ -23,21 +26,82 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`AdminError`]. Nothing is changed then.
-    pub fn alter(self, name: &str, mut declaration: Declaration) -> Result<(), AdminError> {
-        check_fields(&declaration).map_err(AdminError::Field)?;
+    /// [`AdminError`]. Nothing is changed then, except after [`AdminError::Uncertain`]. A strict
+    /// table needs a majority, and its alteration is on disk like a write.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have altered a strict table.
+    pub async fn alter(self, name: &str, declaration: Declaration) -> Result<(), AdminError> {
+        self.alter_with(name, |_| declaration.clone()).await
+    }
+
+    /// Alters a table as [`Admin::alter`] does, to the declaration that `change` makes of its
+    /// present one. For a strict table it is called again if another alteration comes first.
+    ///
+    /// # Errors
+    ///
+    /// As [`Admin::alter`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have altered a strict table.
+    pub async fn alter_with(
+        self,
+        name: &str,
+        change: impl Fn(Declaration) -> Declaration,
+    ) -> Result<(), AdminError> {
+        loop {
+            let table = self.latest(name).await?;
+            // Read first: an alteration in between must be noticed.
+            let epochs = table.shared.epochs();
+            let old = table.declaration();
+            let mut new = change(old.clone());
+            check_fields(&new).map_err(AdminError::Field)?;
+            // A program declares its typed tables without naming their encoding.
+            if table.is_typed() {
+                new.encoding = Encoding::Typed;
+            }
+            let has_collections =
+                table.takes_collections() && !table.shared.records().collections().is_empty();
+            if has_collections && !new.takes_collections() {
+                return Err(AdminError::Collections(name.to_owned()));
+            }
+            if !self.is_logged(&table) {
+                let name = table.shared.declared_name();
+                return self.node.engine().command(|node, _| node.alter(name, new));
+            }
+            old.check_alteration(name, &new)?;
+            if old == new {
+                return Ok(());
+            }
+            let epochs = epochs.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
+            if self.node.handle.strict.alter(&table.shared, new, epochs, self.node.ack.1).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Looks up a table. A strict one has all changes that were acknowledged before.
+    async fn latest(self, name: &str) -> Result<RawTable, AdminError> {
+        loop {
+            let table =
+                self.node.raw_table(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
+            match table.barrier(self.node.ack.1).await {
+                Err(WriteError::Withdrawn) => {}
+                passed => return passed.map(|()| table).map_err(|it| Unchanged::from(it).into()),
+            }
+        }
+    }
+
+    fn is_logged(self, table: &RawTable) -> bool {
+        table.is_strict() && self.node.engine().has_logged_catalog()
+    }
+
+    /// Returns the name by which the node machine knows a table.
+    fn declared_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
-        // A program declares its typed tables without naming their encoding.
-        if table.as_ref().is_some_and(|table| table.is_typed()) {
-            declaration.encoding = Encoding::Typed;
-        }
-        let database = table.filter(|table| table.takes_collections());
-        let has_collections =
-            database.is_some_and(|table| !table.shared.records().collections().is_empty());
-        if has_collections && !declaration.takes_collections() {
-            return Err(AdminError::Collections(name.to_owned()));
-        }
-        self.node.engine().command(|node, _| node.alter(name, declaration))
+        table.as_ref().map_or(name, |table| table.shared.declared_name()).to_owned()
     }
 
     /// Tells the node how many bytes the system grants to its process. Long calls that remove data
@@ -68,9 +132,22 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`AdminError`]: there is no such table, or too many others were dropped.
-    pub fn drop_table(self, name: &str) -> Result<(), AdminError> {
-        self.node.engine().command(|node, _| node.drop_table(name))
+    /// [`AdminError`]: there is no such table, or too many others were dropped. A strict table
+    /// needs a majority, and its drop is on disk like a write.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have dropped a strict table.
+    pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
+        let table = self.latest(name).await?;
+        if !self.is_logged(&table) {
+            let name = table.shared.declared_name();
+            return self.node.engine().command(|node, _| node.drop_table(name));
+        }
+        match self.node.handle.strict.drop_table(&table.shared, self.node.ack.1).await? {
+            true => Ok(()),
+            false => Err(AdminError::NoTable(name.to_owned())),
+        }
     }
 
     /// Approves the merge of a table with the copies of all linked nodes from which it is held
@@ -80,7 +157,7 @@ impl<'n> Admin<'n> {
     ///
     /// [`AdminError`]: there is no such table, or it is not held apart from any other node's.
     pub fn approve(self, table: &str) -> Result<(), AdminError> {
-        self.node.engine().command(|node, now| node.approve(now, table))
+        self.node.engine().command(|node, now| node.approve(now, &self.declared_name(table)))
     }
 
     /// Merges a table that is held apart from other nodes, and keeps the content of this node's
@@ -104,7 +181,7 @@ impl<'n> Admin<'n> {
                 }
             }
         }
-        self.node.engine().command(|node, now| node.choose(now, table))
+        self.node.engine().command(|node, now| node.choose(now, &self.declared_name(table)))
     }
 
     /// Forgets a member that is down and will not come back: on every node it is no longer a
@@ -112,11 +189,35 @@ impl<'n> Admin<'n> {
     /// [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after). A process of that name that
     /// does come back is a member again.
     ///
+    /// Unlike the time, this call also takes the member's vote if it has no successor. That needs a
+    /// majority of the voters.
+    ///
     /// # Errors
     ///
     /// [`AdminError`]: there is no such member, it is this node, or it is up. Nothing is changed.
     pub fn forget(self, name: &str) -> Result<(), AdminError> {
-        self.node.engine().command(|node, _| node.forget(name))
+        let forgotten = self.node.engine().command(|node, _| node.forget(name));
+        // A voter outlasts the member that the time has forgotten.
+        let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::NoMember { .. }));
+        if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
+    }
+
+    /// Takes another node out of the cluster for good. It loses its vote first, so that the strict
+    /// tables go on with fewer voters, down to one. If it runs, it then leaves, and stops with
+    /// [`StopReason::Removed`](crate::StopReason::Removed). At last it is forgotten. It never
+    /// starts again with its data directory. Returns false if there is no such node. Takes 25 s at
+    /// most.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError`]: it is this node, the other voters would have no majority, or a step has
+    /// taken too long. The text says which steps were made. The call may be repeated.
+    ///
+    /// # Cancel safety
+    ///
+    /// After a dropped call the node may be leaving. Call it again.
+    pub async fn remove(self, name: &str) -> Result<bool, AdminError> {
+        self.node.remove_other(name).await
     }
 
     /// Finishes a rolling upgrade: raises the level of the cluster to the highest version of the
@@ -147,14 +248,6 @@ impl<'n> Admin<'n> {
     /// The work goes on if the call is dropped.
     pub async fn recover(self) -> Result<String, AdminError> {
         self.node.handle.strict.recover().await.map_err(AdminError::Cluster)
-    }
-
-    /// Returns true if the node has started with an empty data directory, and has not been synced
-    /// with a majority of the expected nodes since. It may have lost its disk, and then does not
-    /// know that a name belongs to a strict table.
-    pub fn is_blank(self) -> bool {
-        let engine = self.node.engine();
-        engine.membership().check_blank(engine.driver(), engine.links())
     }
 
     /// Writes the snapshot of a table to the data directory now, if the node has one, and the table

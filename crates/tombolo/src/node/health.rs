@@ -165,7 +165,7 @@ impl Node {
 
     /// Waits until the node has joined a cluster or begun one, and serves every table: each is
     /// filled, declared alike on all linked nodes, and not paused. `/ready` of the daemon tests the
-    /// same.
+    /// same. A node whose tables are all strict is also ready as soon as it serves them.
     ///
     /// The node stays ready when it loses its peers, and while returning peers are synced.
     /// [`NodeBuilder::begin_after`](crate::NodeBuilder::begin_after) says when a node that finds no
@@ -182,9 +182,16 @@ impl Node {
         self.wait_until(timeout, || self.missing()).await
     }
 
+    /// Returns true once the node has joined a cluster or begun one. It then knows all tables that
+    /// its peers had. Strict tables may be served before.
+    pub fn has_joined(&self) -> bool {
+        self.engine().driver().has_joined()
+    }
+
     /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
     pub fn missing(&self) -> Vec<String> {
-        readiness::missing(self.engine())
+        let strict = &self.handle.strict;
+        readiness::missing(self.engine(), strict.has_tables() && strict.outage().is_none())
     }
 
     /// Names the tables that are catching up. In all others, readers on this node see every

@@ -20,7 +20,8 @@ impl Node {
     /// Every call returns only when all that is done. A node that [had to stop](StopReason) does
     /// none of it.
     ///
-    /// Leaving takes two seconds at most, or 17 s if the node has writes that no other node has, or
+    /// A voter of strict tables first hands its vote and its lead over, in 5 s at most. Then
+    /// leaving takes two seconds at most, or 17 s if the node has writes that no other node has, or
     /// published messages that have not arrived. That can happen right after a split. Before that,
     /// it waits for at most 15 s until the values of dropped pops are back. Pops that have not
     /// returned yet count as dropped. They fail with
@@ -32,13 +33,17 @@ impl Node {
     #[doc(alias = "shutdown")]
     #[doc(alias = "close")]
     pub async fn leave(&self) {
+        self.leave_for(StopReason::Left).await;
+    }
+
+    pub(super) async fn leave_for(&self, reason: StopReason) {
         let left = CancellationToken::new();
         // Set before the task begins, which may stop the node at once: `stopped` must then wait.
         if self.handle.left.set(left.clone()).is_ok() {
             let done = left.drop_guard();
             let node = self.clone();
             self.engine().runtime().spawn(async move {
-                node.depart().await;
+                node.depart(reason).await;
                 drop((node, done));
             });
         }
@@ -47,7 +52,7 @@ impl Node {
         self.engine().stop(StopReason::Left);
     }
 
-    async fn depart(&self) {
+    async fn depart(&self, reason: StopReason) {
         let engine = self.engine();
         if engine.life().has_ended() {
             return;
@@ -72,7 +77,7 @@ impl Node {
         if self.snapshots.is_none() {
             only_copy::report(engine, linked.iter().map(|link| &link.peer));
         }
-        engine.stop(StopReason::Left);
+        engine.stop(reason);
         // The runtime that owns the port may be blocked.
         let _ = timer::timeout(CATCH_UP, engine.life().port_freed()).await;
         if let Some(snapshots) = &self.snapshots {

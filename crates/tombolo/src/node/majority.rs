@@ -1,19 +1,37 @@
-//! The majority of the members, which at most one side of a split has.
+//! The one answer to whether a node serves, which at most one side of a split gives.
 
 use crate::node::Node;
 
 impl Node {
-    /// Returns `None` if this node is linked with a majority of the [members](Node::members), and
-    /// otherwise the reason, as readable text. The node serves its tables either way.
+    /// Returns `None` if this node has a majority, and otherwise the reason, as readable text. The
+    /// node serves the tables that merge either way.
     ///
-    /// A majority is more than half of the members, this node included. Exactly half is a majority
-    /// if it has the member with the lowest name. A killed member counts until it is forgotten.
+    /// In a cluster with strict tables, a node has a majority while it serves them. That outlasts
+    /// the election of a leader: see [`RawTable::outage`](crate::raw::RawTable::outage).
+    ///
+    /// Otherwise it must be linked with more than half of the [members](Node::members), itself
+    /// included. Exactly half is a majority if it has the member with the lowest name. Members that
+    /// are known to have ended do not count. Silent ones count until they are forgotten.
     ///
     /// Once a call has found no majority, only peers count with which all tables are synced. So a
     /// node that returns from a split first gets the writes that it has missed.
     pub fn lacks_majority(&self) -> Option<String> {
         let engine = self.engine();
-        let members = self.members();
+        let has_voters = self.handle.strict.has_tables();
+        if let Some(why) = self.handle.strict.outage().filter(|_| has_voters) {
+            engine.membership().note_cut_off();
+            return Some(format!("the strict tables are not served: {why}"));
+        }
+        let mut members = vec![self.name().to_owned()];
+        {
+            let node = engine.driver().lock_for(None);
+            let others = node.members().others();
+            // The voters decide which side serves, also if the other has more members.
+            let counted =
+                others.filter(|it| if has_voters { it.linked } else { !it.has_surely_ended() });
+            members.extend(counted.map(|known| known.member.id.name.clone()));
+        }
+        members.sort();
         let absent = engine.membership().absent_majority(
             engine.tables(),
             engine.driver(),

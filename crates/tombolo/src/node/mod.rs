@@ -5,8 +5,11 @@ pub(crate) mod departure;
 pub(crate) mod health;
 mod leaving;
 mod majority;
+#[cfg(feature = "strict")]
+pub(crate) mod numbers;
 mod only_copy;
 mod pauses;
+pub(crate) mod removal;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -21,6 +24,7 @@ use crate::memory::Account;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
+use crate::model::unchanged::Unchanged;
 use crate::report;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
@@ -33,7 +37,11 @@ use tombolo_core::{
     Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Encoding, Kind,
 };
 use tombolo_data::Transaction;
+use tombolo_platform::timer;
 use tombolo_status::{MemoryStatus, Status};
+
+/// Interval at which a table that waits for the node or for a log is tried again.
+const LOOK: Duration = Duration::from_millis(10);
 
 /// A member of a cluster, running in this process.
 ///
@@ -86,6 +94,15 @@ pub enum CreateError {
     /// The cluster cannot have a strict table. The text has the reason and the remedy.
     #[error("{0}")]
     Strict(String),
+    /// A strict table of this name must be created or looked up, and this node has had no majority
+    /// for its [`ack_timeout`](crate::NodeBuilder::ack_timeout). The text has the reason and the
+    /// remedy. Nothing was changed, and nothing will be.
+    #[error("nothing was done: {0}")]
+    NoMajority(String),
+    /// The named leader was asked to create a strict table, and has not answered. The table may
+    /// exist, now or later. Repeat the call.
+    #[error("{0} has not answered, so the table may have been created; repeat the call")]
+    Uncertain(String),
     /// The node stopped before the table could be used.
     #[error("the node has stopped")]
     Stopped,
@@ -98,6 +115,18 @@ impl From<DeclareError> for CreateError {
             DeclareError::Mismatch(error) => CreateError::Mismatch(error),
             DeclareError::TooMany(_) => CreateError::TooMany(error.to_string()),
             DeclareError::Dropped(_) => unreachable!("only tables of a snapshot can be dropped"),
+        }
+    }
+}
+
+impl From<Unchanged> for CreateError {
+    fn from(error: Unchanged) -> CreateError {
+        match error {
+            Unchanged::NoMajority(why) => CreateError::NoMajority(why),
+            Unchanged::Uncertain(asked) => CreateError::Uncertain(asked),
+            Unchanged::Refused(why) => CreateError::Strict(why),
+            Unchanged::Declared(error) => error.into(),
+            Unchanged::Stopped => CreateError::Stopped,
         }
     }
 }
@@ -198,7 +227,7 @@ impl Node {
     /// let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     /// let mut opened = node.table_with::<String, u32>("online", newest.clone()).await;
     /// if let Err(CreateError::Mismatch(_)) = opened {
-    ///     node.admin().alter("online", newest.clone())?;
+    ///     node.admin().alter("online", newest.clone()).await?;
     ///     opened = node.table_with("online", newest).await;
     /// }
     /// opened?.insert("ada", &3).await?;
@@ -362,7 +391,8 @@ impl Node {
     ///
     /// Before a new table opens, each linked node has 1.5 s to report its declaration of the table.
     /// If two nodes create it differently at the same time, one declaration holds on every node,
-    /// and the other caller gets [`CreateError::Mismatch`].
+    /// and the other caller gets [`CreateError::Mismatch`]. A strict table is created by an entry
+    /// of the log, which takes a majority.
     ///
     /// # Errors
     ///
@@ -376,16 +406,21 @@ impl Node {
         name: &str,
         declaration: Declaration,
     ) -> Result<RawTable, CreateError> {
-        if !tombolo_core::is_table_name(name) {
-            return Err(CreateError::Name(name.to_owned()));
-        }
-        check_fields(&declaration).map_err(CreateError::Field)?;
-        if declaration.is_strict() && self.raw_table(name).is_none() {
-            declaration.check().map_err(CreateError::Invalid)?;
-            self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)?;
-        }
+        check_table(name, &declaration)?;
         loop {
-            let shared = self.engine().create(name, declaration.clone())?;
+            if self.raw_table(name).is_none() {
+                self.handle.strict.look_up(name, self.ack.1).await?;
+            }
+            if declaration.is_strict() && self.raw_table(name).is_none() {
+                self.prepare_strict().await?;
+                if self.engine().has_logged_catalog() && self.raw_table(name).is_none() {
+                    self.handle.strict.create(name, &declaration, None, self.ack.1).await?;
+                }
+            }
+            let Some(shared) = self.engine().create(name, declaration.clone())? else {
+                timer::sleep(LOOK).await;
+                continue;
+            };
             let table = RawTable::new(shared, Arc::clone(&self.handle));
             if table.is_writable() {
                 return Ok(table);
@@ -403,6 +438,23 @@ impl Node {
             // Loop to compare the declarations again: a peer's may have replaced this node's
             // meanwhile.
         }
+    }
+
+    /// Waits until this node knows the tables of its cluster and the level, and checks that the
+    /// cluster can have strict tables.
+    async fn prepare_strict(&self) -> Result<(), CreateError> {
+        let engine = self.engine();
+        let joined = async {
+            while !engine.driver().has_joined() {
+                timer::sleep(LOOK).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            joined = engine.life().unless_ended(joined) => joined.ok_or(CreateError::Stopped)?,
+            why = report::readiness::shut_out(engine) => return Err(CreateError::ShutOut(why)),
+        }
+        self.handle.strict.refusal().await.map(CreateError::Strict).map_or(Ok(()), Err)
     }
 
     /// Returns the administrative operations: they alter, drop and merge tables, forget members,
@@ -426,8 +478,7 @@ impl Node {
 
     /// Returns all tables of the node, sorted by name.
     pub fn raw_tables(&self) -> Vec<RawTable> {
-        let mut all = self.engine().tables().all();
-        all.retain(|shared| shared.fragment() == 0);
+        let mut all = self.engine().tables().all_named();
         all.sort_by(|one, other| one.name().cmp(other.name()));
         let table = |shared| RawTable::new(shared, Arc::clone(&self.handle));
         all.into_iter().map(table).collect()
@@ -435,7 +486,13 @@ impl Node {
 
     /// Returns the present status of this node, the cluster and the tables.
     pub fn status(&self) -> Status {
-        report::of(self.engine(), self.handle.strict.status(), self.snapshots.as_deref())
+        let strict = self.handle.strict.status();
+        report::of(
+            self.engine(),
+            strict,
+            (self.missing(), self.lacks_majority()),
+            self.snapshots.as_deref(),
+        )
     }
 
     /// Sets this node's memory limit in bytes, as
@@ -454,6 +511,14 @@ impl Node {
     pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
         Account::open(self.engine().tables().memory(), on_close)
     }
+}
+
+fn check_table(name: &str, declaration: &Declaration) -> Result<(), CreateError> {
+    if !tombolo_core::is_table_name(name) {
+        return Err(CreateError::Name(name.to_owned()));
+    }
+    check_fields(declaration).map_err(CreateError::Field)?;
+    declaration.check().map_err(CreateError::Invalid)
 }
 
 /// Checks the fields that the policy names. A field that is written like a path must be a valid

@@ -18,7 +18,7 @@ async fn start() -> Node {
 async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     let node = start().await;
     node.raw_table_with("t", Declaration::default()).await.unwrap();
-    node.admin().drop_table("t").unwrap();
+    node.admin().drop_table("t").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     // The keeper did not run, as if it were busy with other tables.
     let keeper = Arc::new(Keeper::open(dir.path().to_owned(), Duration::from_secs(1)).unwrap());
@@ -31,7 +31,7 @@ async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
     let spread = Declaration { fragments: 4, ..Declaration::default() };
     let table = node.raw_table_with("t", spread).await.unwrap();
-    node.admin().drop_table("t").unwrap();
+    node.admin().drop_table("t").await.unwrap();
     let late = RawTable::new(Arc::clone(&table.shared), Arc::clone(&node.handle));
     for key in 0..20u8 {
         assert_eq!(late.get(&[key]), None);

@@ -9,6 +9,7 @@ mod verdict;
 
 use crate::clock::{moment, steady, steady_moment};
 use crate::engine::Engine;
+use crate::engine::parts::tables::registry::Host;
 use crate::engine::parts::upgrade;
 use crate::mesh::link::Link;
 use crate::mesh::security;
@@ -20,7 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
-    HeldView, Incarnation, JoinState, Known, LinkView, Millis, NodeId, Store, Table, TableView,
+    HeldView, Incarnation, JoinState, Known, LinkView, Millis, Node, NodeId, Store, Table,
+    TableView,
 };
 use tombolo_status::{
     ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
@@ -39,13 +41,14 @@ impl Names {
     }
 }
 
-/// Gathers the status. `snapshots` is given if the node keeps any.
+/// Gathers the status. `missing` and `minority` are the reasons why the node is not ready, and
+/// lacks a majority. `snapshots` is given if the node keeps any.
 pub(crate) fn of(
     engine: &Engine,
     strict: Option<StrictStatus>,
+    (missing, minority): (Vec<String>, Option<String>),
     snapshots: Option<&Keeper>,
 ) -> Status {
-    let missing = readiness::missing(engine);
     // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
@@ -53,7 +56,7 @@ pub(crate) fn of(
         let all: Vec<Known> = [members.me()].into_iter().chain(members.others()).cloned().collect();
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
-        (all, node.link_views(), node.table_views(), leader, node.is_rehearsing(), joined)
+        (all, node.link_views(), table_views(engine, &node), leader, node.is_rehearsing(), joined)
     };
     let ids = known.iter().map(|known| &known.member.id);
     let names = Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect());
@@ -66,10 +69,9 @@ pub(crate) fn of(
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
-    let (verdict, mut verdict_line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
+    let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
-    verdict_line += &(wrong_clocks(&clocks, &engine.me().name) + &remark(&memory));
-    verdict_line += verdict::of_strict(strict.as_ref());
+    let remarks = wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
     let Summary { available, unavailable, joined, peer_tables } =
         members::of(engine, &members, &tables);
     Status {
@@ -78,13 +80,14 @@ pub(crate) fn of(
         cluster_names: engine.admission().local().clusters.clone(),
         secrets: engine.admission().local().secrets.len(),
         version: upgrade::RELEASE.to_owned(),
-        level: engine.upgrade().level(),
+        level: engine.upgrade().usable_level(),
         started: started(engine.me()),
         address: engine.admission().local().address.clone(),
         now: steady_moment(),
         verdict,
-        verdict_line,
+        verdict_line: line + &remarks + verdict::of_strict(strict.as_ref()),
         ready: missing.is_empty(),
+        not_serving: missing.first().cloned().or(minority),
         missing,
         links: links(engine, &link_views, &lags),
         discovery: discovery::of(engine, &members),
@@ -109,6 +112,16 @@ pub(crate) fn of(
         memory,
         certificates: security::certificates(engine.admission().local()),
     }
+}
+
+/// Returns the views of the node machine's tables, and those of the log.
+fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
+    let mut logged = engine.tables().all_named();
+    logged.retain(|table| table.is_strict() && node.declared(table.id()).is_none());
+    node.table_views()
+        .into_iter()
+        .chain(logged.iter().map(|it| engine.view_of_logged(it)))
+        .collect()
 }
 
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
@@ -240,7 +253,7 @@ fn table(
             *lags.entry(peer).or_default() += written - contact.acked().min(written);
         }
         TableStatus {
-            name: view.name.clone(),
+            name: shared.name().to_owned(),
             declaration: view.declaration.clone(),
             records: table.len(),
             bytes: table.store().bytes(),

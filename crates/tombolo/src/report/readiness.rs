@@ -4,7 +4,7 @@ use crate::engine::Engine;
 use crate::model::memory::mebibytes;
 use crate::report;
 use std::time::Duration;
-use tombolo_core::{TableId, Unready};
+use tombolo_core::{TableId, TableView, Unready};
 use tombolo_platform::current;
 use tombolo_platform::timer;
 use tombolo_status::{ProgressStatus, Reach};
@@ -40,16 +40,21 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
         match obstacles.iter().filter_map(limit).min() {
             None => since = current().steady(),
             Some(limit) if current().steady() - since >= limit => {
-                return missing(engine).join("; ");
+                return missing(engine, false).join("; ");
             }
             Some(_) => {}
         }
     }
 }
 
-/// Lists the reasons why the node does not serve clients. Empty if it is ready.
-pub(crate) fn missing(engine: &Engine) -> Vec<String> {
-    let unready = engine.driver().lock().unready(crate::clock::steady());
+/// Lists the reasons why the node does not serve clients. Empty if it is ready. `is_led` is true
+/// if it serves strict tables.
+pub(crate) fn missing(engine: &Engine, is_led: bool) -> Vec<String> {
+    let mut unready = engine.driver().lock().unready(crate::clock::steady());
+    // Only tables that merge need the other nodes.
+    if is_led && !unready.is_empty() && engine.tables().synced().is_empty() {
+        unready.clear();
+    }
     let mut texts: Vec<String> = unready.iter().take(LISTED).map(|one| text(engine, one)).collect();
     if unready.len() > LISTED {
         texts.push(format!("and {} more", grouped((unready.len() - LISTED) as u64)));
@@ -89,7 +94,7 @@ fn text(engine: &Engine, unready: &Unready) -> String {
             "{here} of {expected} expected nodes are there; if a member is gone for good, run \
              `tombolo forget NAME` on this node"
         ),
-        Unready::Filling(id) => match progress(engine, &table(id)) {
+        Unready::Filling(id) => match progress(engine, *id) {
             Some(progress) => {
                 let short = lack_of_memory(engine, &progress);
                 format!("table {} is filled: {}{short}", table(id), how_far(&progress))
@@ -98,7 +103,7 @@ fn text(engine: &Engine, unready: &Unready) -> String {
         },
         Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
         Unready::Mismatch(id) => {
-            let views = engine.driver().lock().views_of(&table(id));
+            let views = views_of(engine, *id);
             // All fragments have the same declaration.
             let view = views.first();
             let declared = view.and_then(|view| {
@@ -112,9 +117,13 @@ fn text(engine: &Engine, unready: &Unready) -> String {
     }
 }
 
+fn views_of(engine: &Engine, id: TableId) -> Vec<TableView> {
+    engine.table(id).map(|table| engine.views_of(&table)).unwrap_or_default()
+}
+
 /// The progress of filling a table, all its fragments together.
-fn progress(engine: &Engine, name: &str) -> Option<ProgressStatus> {
-    let views = engine.driver().lock().views_of(name);
+fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
+    let views = views_of(engine, id);
     let ids: Vec<TableId> = views.iter().map(|view| view.id).collect();
     let fragments = engine.tables().with_ids(&ids);
     let open =

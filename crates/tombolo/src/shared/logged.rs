@@ -15,11 +15,6 @@ const COPIES: usize = 6;
 const LEAST_ROOM: usize = 8 << 20;
 
 impl SharedTable {
-    /// Returns the time for the next entry.
-    pub(crate) fn next_logged_time(&self) -> Millis {
-        self.time.next()
-    }
-
     /// Sets the milliseconds by which the table's time is ahead of the cluster time. Takes the
     /// table's lock. A transaction that has begun keeps the offset that it began with.
     pub(crate) fn set_clock_offset(&self, millis: i64) {
@@ -29,9 +24,9 @@ impl SharedTable {
         machine.keyspace().adopt(self.rules());
     }
 
-    /// Returns true if the next entry would make a key expire, or one is still to be freed.
-    pub(crate) fn has_expired_unlogged(&self) -> bool {
-        let time = self.next_logged_time();
+    /// Returns true if an entry at `time` would make a key expire, or one is still to be freed.
+    pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
+        let time = time.max(self.now());
         self.peek(|table| table.has_expired(time)) || !self.records.due(time, 1).is_empty()
     }
 

@@ -41,8 +41,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Declaration, Epochs, Incarnation, KeyChange, Kind, Millis, NewTable, Sweep, Table, TableId,
-    TooOld,
+    Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table,
+    TableId, TooOld,
 };
 use tombolo_data::Rules;
 use tombolo_store::{ConcurrentStore, Reader};
@@ -98,7 +98,7 @@ impl SharedTable {
         records: Reader,
         common: Common,
     ) -> Arc<SharedTable> {
-        let NewTable { id, name, declaration, .. } = new;
+        let NewTable { id, name, declaration, epochs, .. } = new;
         let identity = Identity::new(table.me(), &new);
         let used = common.lists.used.entrance(id);
         records.on_use(move || used.enter());
@@ -108,7 +108,7 @@ impl SharedTable {
         let machine = Machine::new(id, table, records.clone(), rules, &common.lists, leads);
         Arc::new_cyclic(|itself| SharedTable {
             identity,
-            declared: Declared::new(name, declaration, &common.functions, &records),
+            declared: Declared::new(name, declaration, epochs, &common.functions, &records),
             time: Time::new(declaration.is_strict()),
             records,
             machine: BellLock::new(machine, Machine::note_changes),
@@ -135,6 +135,32 @@ impl SharedTable {
     #[inline]
     pub(crate) fn name(&self) -> &str {
         self.identity.name()
+    }
+
+    /// Returns the name by which the node machine knows the table. It differs from
+    /// [`SharedTable::name`] while a strict table has that name.
+    pub(crate) fn declared_name(&self) -> &str {
+        self.identity.declared_name()
+    }
+
+    pub(crate) fn set_shadowed(&self, is_shadowed: bool) {
+        self.identity.set_shadowed(is_shadowed);
+    }
+
+    /// Returns the id by which nodes identify this fragment to each other.
+    #[inline]
+    pub(crate) fn common_id(&self) -> TableId {
+        self.identity.common_id()
+    }
+
+    pub(crate) fn epochs(&self) -> Arc<Epochs> {
+        self.declared.epochs()
+    }
+
+    /// Returns the message that declares this fragment.
+    pub(crate) fn declare(&self) -> Message {
+        let declaration = (*self.declaration()).clone();
+        Message::Declare { name: self.full_name(), declaration, epochs: (*self.epochs()).clone() }
     }
 
     /// Returns the name by which nodes identify this fragment to each other.
@@ -254,8 +280,9 @@ impl SharedTable {
     /// Adopts an altered declaration.
     pub(crate) fn adopt(&self, declaration: &Declaration, epochs: Epochs) {
         let mut machine = self.machine.lock();
-        machine.table_mut().adopt(declaration, epochs);
-        self.declared.alter(self.name(), declaration, &self.common.functions, &self.records);
+        machine.table_mut().adopt(declaration, epochs.clone());
+        let functions = &self.common.functions;
+        self.declared.alter(self.declared_name(), declaration, epochs, functions, &self.records);
         machine.keyspace().adopt(self.rules());
         self.note_if_cache(&mut machine);
     }

@@ -6,10 +6,13 @@ use crate::clock::{moment, now, steady};
 use crate::engine::Engine;
 use crate::model::start_error::StartError;
 use crate::shared::SharedTable;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_core::{DeclareError, Dropped, Message, Millis, Replayed};
+use tombolo_core::{
+    DeclareError, Dropped, FIRST_LOGGED, Message, Millis, Replayed, TableId, split_name,
+};
 use tombolo_platform::disk::{Kind, disk};
 
 /// The snapshots that passed the check.
@@ -21,6 +24,12 @@ pub(crate) struct Found {
 impl Found {
     pub(crate) fn is_empty(&self) -> bool {
         self.checked.is_empty()
+    }
+
+    /// Returns the names of the tables that the log of the strict tables has created.
+    pub(crate) fn logged_names(&self) -> BTreeSet<String> {
+        let names = self.checked.iter().filter_map(|(_, checked)| logged_name(checked));
+        names.map(str::to_owned).collect()
     }
 
     /// Returns the start time of the newest process of `node` that wrote one of the snapshots, in
@@ -57,6 +66,15 @@ impl Keeper {
             let at = checked.header.written;
             // The size is only shown in the status.
             let bytes = if let Some(Kind::File(bytes)) = disk().kind(&path) { bytes } else { 0 };
+            if let Some(name) = logged_name(&checked) {
+                let mut node = engine.driver().lock();
+                let effects = node.restore_members(steady(), &checked.members);
+                engine.carry_out(&node, effects);
+                let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
+                let key = (name.to_owned(), TableId::of(&checked.name));
+                self.newest.lock().insert(key, (path, snapshot));
+                continue;
+            }
             match load(engine, &path, checked) {
                 Ok((table, records)) => {
                     let age = now().0.saturating_sub(at) / 1_000;
@@ -70,7 +88,7 @@ impl Keeper {
                 Err(error) => return Err(error.at(&path)),
             }
         }
-        engine.upgrade().keep_level_in(self.dir.clone()).map_err(|error| self.failed(error))?;
+        engine.upgrade().keep_level_in(self.dir.clone());
         useless
             .iter()
             .try_for_each(|path| disk().remove_file(path))
@@ -80,6 +98,12 @@ impl Keeper {
     fn failed(&self, error: io::Error) -> StartError {
         StartError::Snapshots { dir: self.dir.clone(), error }
     }
+}
+
+/// Returns the name of a snapshot's table, if only the log may create that table.
+fn logged_name(checked: &Checked) -> Option<&str> {
+    let (name, generation, _) = split_name(&checked.name);
+    (generation >= FIRST_LOGGED).then_some(name)
 }
 
 fn load(

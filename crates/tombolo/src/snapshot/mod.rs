@@ -116,7 +116,7 @@ impl Keeper {
 
     fn note(&self, table: &SharedTable, snapshot: TableSnapshot) {
         let path = path_of(&self.dir, &table.full_name());
-        self.newest.lock().insert((table.name().to_owned(), table.id()), (path, snapshot));
+        self.newest.lock().insert((table.declared_name().to_owned(), table.id()), (path, snapshot));
     }
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
@@ -305,7 +305,11 @@ fn header(engine: &Engine) -> Header {
 /// Returns the declaration of a table, as a message, and the members.
 fn declared(engine: &Engine, table: &SharedTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
     let node = engine.driver().lock();
-    Some((node.declared(table.id())?, node.members().to_tell()))
+    // The file of a table that the log owns has the members, and says that the name is taken.
+    let is_named =
+        engine.tables().named(table.name()).is_some_and(|it| it.id() == table.common_id());
+    let logged = || (is_named && !table.is_withdrawn()).then(|| table.declare());
+    Some((node.declared(table.id()).or_else(logged)?, node.members().to_tell()))
 }
 
 /// Locks the directory. Waits a while for the previous process to end.

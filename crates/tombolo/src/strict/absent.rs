@@ -1,13 +1,17 @@
 //! The stand-in for strict tables in a build without their feature.
 
 use crate::engine::Engine;
+use crate::engine::parts::links::StrictEnd;
 use crate::mesh::link::Link;
 use crate::model::error::WriteError;
 use crate::model::start_error::StartError;
+use crate::model::unchanged::Unchanged;
 use crate::shared::SharedTable;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::Reply;
+use tombolo_core::{Declaration, Epochs, Reply};
 use tombolo_status::StrictStatus;
 
 const ABSENT: &str = "this program has no strict tables; turn on the feature `strict` of `tombolo`";
@@ -23,15 +27,25 @@ pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
     Ok(())
 }
 
-pub(crate) fn start(engine: &Arc<Engine>, _: Option<std::path::PathBuf>) -> Arc<Strict> {
-    engine.links().set_strict(Box::new(|link: &Link, message: &[u8]| {
+pub(crate) fn start(engine: &Arc<Engine>, _: Option<PathBuf>, _: BTreeSet<String>) -> Arc<Strict> {
+    engine.links().set_strict(Box::new(Strict));
+    Arc::new(Strict)
+}
+
+fn absent<T>() -> Result<T, Unchanged> {
+    Err(Unchanged::Refused(ABSENT.to_owned()))
+}
+
+impl StrictEnd for Strict {
+    fn greet(&self, _: &Link) {}
+
+    fn receive(&self, link: &Link, message: &[u8]) -> bool {
         // The answer tells the peer not to wait for this node.
         if !message.is_empty() {
             link.send_strict(true, &[]);
         }
         true
-    }));
-    Arc::new(Strict)
+    }
 }
 
 impl Strict {
@@ -56,6 +70,62 @@ impl Strict {
 
     pub(crate) fn status(&self) -> Option<StrictStatus> {
         None
+    }
+
+    pub(crate) fn has_tables(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn outage(&self) -> Option<String> {
+        Some(ABSENT.to_owned())
+    }
+
+    pub(crate) async fn next_outage(&self) -> String {
+        ABSENT.to_owned()
+    }
+
+    pub(crate) async fn look_up(&self, _: &str, _: Duration) -> Result<(), Unchanged> {
+        Ok(())
+    }
+
+    pub(crate) async fn create(
+        &self,
+        _: &str,
+        _: &Declaration,
+        _: Option<()>,
+        _: Duration,
+    ) -> Result<(), Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn alter(
+        &self,
+        _: &SharedTable,
+        _: Declaration,
+        _: Epochs,
+        _: Duration,
+    ) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn drop_table(&self, _: &SharedTable, _: Duration) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) async fn retire(&self, _: &str) -> Result<bool, Unchanged> {
+        absent()
+    }
+
+    pub(crate) fn send_away(&self, _: &Link) -> Result<(), Unchanged> {
+        absent()
+    }
+
+    pub(crate) fn dismiss(&self, _: &str) -> bool {
+        false
+    }
+
+    pub(crate) async fn removed(&self) {
+        std::future::pending().await
     }
 
     pub(crate) async fn hand_over(&self) {}

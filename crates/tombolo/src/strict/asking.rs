@@ -16,18 +16,22 @@ use tombolo_platform::timer::{sleep, timeout};
 /// Interval at which a waiting caller checks that its node still has a leader.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A table on the leader of a reign.
+/// Time within which a node must have kept up with a leader to count as led.
+const KEPT_UP: Duration = Duration::from_secs(1);
+
+/// A table on the leader of a reign, or its catalog.
 struct Destination<'t> {
     /// The link to the leader. `None` for this node.
     link: Option<Arc<Link>>,
     reign: u64,
-    table: &'t SharedTable,
+    /// `None` for the catalog.
+    table: Option<&'t SharedTable>,
 }
 
 impl Strict {
     /// Has the leader execute a call, or with `None` pass a barrier. When this returns, this node
-    /// has applied all that the reply depends on. `patience` limits the time without a leader; it
-    /// does not limit the leader's work.
+    /// has applied all that the reply depends on. `patience` limits the time in which this node
+    /// has no leader, or does not keep up with it. It does not limit the leader's work.
     pub(crate) async fn request(
         self: &Arc<Self>,
         table: &SharedTable,
@@ -36,12 +40,23 @@ impl Strict {
     ) -> Result<Reply, WriteError> {
         assert!(table.is_strict(), "the requests of other tables need leases");
         assert!(call.as_ref().is_none_or(|it| !it.is_empty()), "an empty call would be a barrier");
+        self.ask_leader(Some(table), call, patience).await
+    }
+
+    /// Does the same as [`Strict::request`]. Without a table, the call is a change of the catalog.
+    pub(super) async fn ask_leader(
+        self: &Arc<Self>,
+        table: Option<&SharedTable>,
+        call: Option<Arc<[u8]>>,
+        patience: Duration,
+    ) -> Result<Reply, WriteError> {
         let began = Instant::now();
         loop {
             let replied = loop {
                 self.check(table)?;
                 let mut reigns = self.reign.subscribe();
                 let mut leaders = self.group.leader();
+                let mut shown = self.shown.subscribe();
                 if let Some(sent) = self.ask(table, call.as_ref()) {
                     break sent;
                 }
@@ -52,6 +67,7 @@ impl Strict {
                 tokio::select! {
                     _ = reigns.changed() => {}
                     _ = leaders.changed() => {}
+                    _ = shown.changed() => {}
                     () = sleep(LOOK) => {}
                 }
             };
@@ -59,6 +75,10 @@ impl Strict {
             let replied = self.while_led(table, patience, replied).await;
             let (reply, index) = replied.flatten().unwrap_or((Reply::Uncertain, 0));
             match reply {
+                // All that the request may have written is gone with its table.
+                Reply::Uncertain if table.is_some_and(SharedTable::is_withdrawn) => {
+                    return Err(WriteError::Withdrawn);
+                }
                 Reply::Uncertain if call.is_some() => {
                     let asked = asked.unwrap_or_else(|| "the leader".to_owned());
                     return Err(WriteError::Uncertain { asked });
@@ -87,23 +107,20 @@ impl Strict {
         }
     }
 
-    fn check(&self, table: &SharedTable) -> Result<(), WriteError> {
+    fn check(&self, table: Option<&SharedTable>) -> Result<(), WriteError> {
         match self.engine.life().has_ended() {
             true => Err(WriteError::Stopped),
-            false if table.is_withdrawn() => Err(WriteError::Withdrawn),
+            false if table.is_some_and(SharedTable::is_withdrawn) => Err(WriteError::Withdrawn),
             false => Ok(()),
         }
     }
 
     fn is_led(&self) -> bool {
-        self.group.leader().borrow().is_some()
+        self.group.has_followed_within(KEPT_UP)
     }
 
     fn no_majority(&self) -> WriteError {
-        let reason = self.status().and_then(|status| status.unavailable);
-        WriteError::NoMajority(
-            reason.unwrap_or_else(|| "this node is catching up; try again".into()),
-        )
+        WriteError::NoMajority(self.unavailable())
     }
 
     /// Returns the link to the leader of a reign, `None` inside for this node. It must be the
@@ -122,9 +139,14 @@ impl Strict {
     /// for the reply, which must be polled at once.
     fn ask<'s>(
         self: &'s Arc<Self>,
-        table: &'s SharedTable,
+        table: Option<&'s SharedTable>,
         call: Option<&Arc<[u8]>>,
     ) -> Option<impl Future<Output = Option<(Reply, u64)>> + use<'s>> {
+        // The catalog is changed only by a node that shows it.
+        let is_ready = table.is_some() || self.is_current() && self.catalog.load().is_some();
+        if !is_ready || !self.is_led() {
+            return None;
+        }
         let id = self.next_id();
         // No reign begins before the caller has joined, so it hears of the end of this one.
         let reign = self.reign.borrow();
@@ -132,24 +154,31 @@ impl Strict {
         let caller = self.sequencer.callers().join(id)?;
         drop(reign);
         self.send(&leader, id, call.cloned().unwrap_or_default());
-        let is_barrier = call.is_none();
+        let is_queued = call.zip(table).is_some();
         Some(self.sequencer.callers().wait(caller, move || {
-            if !is_barrier {
+            if is_queued {
                 self.send(&leader, self.next_id(), Call::withdrawal(id.number));
             }
         }))
     }
 
-    fn next_id(&self) -> RequestId {
+    pub(super) fn next_id(&self) -> RequestId {
         RequestId { origin: self.me(), number: self.requests.fetch_add(1, Relaxed) }
     }
 
     fn send(self: &Arc<Self>, to: &Destination<'_>, id: RequestId, call: Arc<[u8]>) {
         let Destination { link, reign, table } = to;
+        let table = table.map(SharedTable::common_id);
         let Some(link) = link else {
-            return self.take_in(table.id(), Job { id, term: *reign, call, ticket: () });
+            return match table {
+                Some(table) => self.take_in(table, Job { id, term: *reign, call, ticket: () }),
+                None => _ = self.propose_change(id, *reign, &call),
+            };
         };
-        let head = Message::Request { reign: *reign, table: table.id().0, number: id.number };
+        let head = match table {
+            Some(table) => Message::Request { reign: *reign, table: table.0, number: id.number },
+            None => Message::Change { reign: *reign, number: id.number },
+        };
         link.send_strict(false, &[&encode(&head), &call]);
         self.engine.mesh().schedule_flush();
     }
@@ -157,7 +186,7 @@ impl Strict {
     /// Waits for `event`, unless this node is without a leader for `patience`, or ends.
     async fn while_led<T>(
         &self,
-        table: &SharedTable,
+        table: Option<&SharedTable>,
         patience: Duration,
         event: impl Future<Output = T>,
     ) -> Option<T> {
@@ -167,7 +196,7 @@ impl Strict {
             if let Ok(happened) = timeout(LOOK, &mut event).await {
                 return Some(happened);
             }
-            if self.is_led() {
+            if self.group.has_followed_within(2 * LOOK) {
                 led = Instant::now();
             }
             if led.elapsed() >= patience || self.check(table).is_err() {

@@ -1,20 +1,21 @@
 //! The node as its group sees it, and the start of both.
 
-use super::saved::malformed;
-use super::state::{Command, Message, Refusal, Strict, encode};
+use super::state::{Message, Refusal, Strict, encode};
+use super::timeline::Timeline;
 use crate::clock::now;
 use crate::engine::Engine;
+use crate::engine::parts::links::StrictEnd;
 use crate::mesh::link::Link;
 use crate::model::start_error::StartError;
 use crate::sequencer::{Job, Sequencer};
+use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Done, Dot, Incarnation, MemberState, Reply, RequestId, TableId};
-use tombolo_data::Entry;
-use tombolo_raft::{Capture, Group, Host, Surroundings};
+use tombolo_core::{MemberState, RequestId, TableId};
+use tombolo_raft::{Capture, Group, Host, Stage, Surroundings};
 
 /// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
 const LOST: u64 = 1 << 32;
@@ -28,8 +29,13 @@ pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
     Group::unreadable_file(&dir.join(FOLDER)).map_or(Ok(()), unreadable)
 }
 
-/// Starts the strict tables of a node. `dir` is its data directory.
-pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
+/// Starts the strict tables of a node. `dir` is its data directory, and `names` are those of the
+/// strict tables that have a snapshot there.
+pub(crate) fn start(
+    engine: &Arc<Engine>,
+    dir: Option<PathBuf>,
+    names: BTreeSet<String>,
+) -> Arc<Strict> {
     let strict = Arc::new_cyclic(|strict| Strict {
         engine: Arc::clone(engine),
         group: Arc::new(Group::new(engine.me().name.clone(), Arc::new(Node(Weak::clone(strict))))),
@@ -38,14 +44,20 @@ pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
         claimed: watch::Sender::default(),
         sequencer: Sequencer::new(Arc::clone(engine.procedures())),
         requests: 0.into(),
+        catalog: Default::default(),
+        shown: watch::Sender::default(),
         logged: Default::default(),
+        timeline: Timeline::new(engine.admission().local().max_drift).into(),
+        unled: 0.into(),
+        failing: Default::default(),
+        removed: CancellationToken::new(),
         ended: CancellationToken::new(),
     });
-    let receiver = Arc::downgrade(&strict);
-    let receive = move |link: &Link, message: &[u8]| {
-        receiver.upgrade().is_none_or(|strict| strict.receive(link, message))
-    };
-    engine.links().set_strict(Box::new(receive));
+    if !names.is_empty() {
+        strict.hear_names(names);
+        strict.group.need();
+    }
+    engine.links().set_strict(Box::new(Node(Arc::downgrade(&strict))));
     let running = Arc::clone(&strict);
     engine.runtime().spawn(async move {
         let _ends = running.ended.clone().drop_guard();
@@ -59,6 +71,7 @@ pub(crate) fn start(engine: &Arc<Engine>, dir: Option<PathBuf>) -> Arc<Strict> {
         group.need();
     });
     engine.spawn_vital(Arc::clone(&strict).reign());
+    engine.spawn_vital(Arc::clone(&strict).do_duties());
     strict
 }
 
@@ -81,44 +94,44 @@ impl Strict {
                 let Some(reply) = Refusal::reply(refusal, rest) else { return false };
                 self.answer(number, reply, index);
             }
+            Message::Change { reign, number } => {
+                return self.propose_change(
+                    RequestId { origin: link.incarnation, number },
+                    reign,
+                    rest,
+                );
+            }
+            Message::Await { number, version } => {
+                self.answer_at(version, RequestId { origin: link.incarnation, number });
+            }
+            Message::Names(names) => self.hear_names(names),
+            Message::Time(told) => self.hear_time(&link.peer.name, told),
+            Message::Removed => self.removed.cancel(),
         }
         true
     }
-
-    fn apply(&self, command: &[u8]) -> io::Result<()> {
-        let (command, entry) = postcard::take_from_bytes(command).or(Err(malformed()))?;
-        let declaration = match command {
-            Command::Begin(reign) => {
-                self.begin_reign(reign, &Reply::Again);
-                return Ok(());
-            }
-            Command::Round { reign, .. } if reign != self.reign.borrow().id => return Ok(()),
-            Command::Round { declaration, .. } => declaration,
-        };
-        let Some(table) = self.table_of(declaration)? else { return Ok(()) };
-        assert!(table.is_strict(), "the log writes to no table that merges");
-        let me = self.me();
-        let mut own = Vec::new();
-        let answered = |id: RequestId, answer: &[u8], seq| {
-            if id.origin == me {
-                let dot = Some(Dot { origin: Incarnation::LOG, seq });
-                own.push((id.number, Done { dot, told: Some(answer.into()), ..Done::default() }));
-            }
-        };
-        let applied =
-            Entry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
-        own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Done(done), 0));
-        // A table that is dropped meanwhile loses its records.
-        applied.or_else(|error| table.is_withdrawn().then_some(()).ok_or(io::Error::other(error)))
-    }
 }
 
-/// The host of the group. It does nothing once the node is gone.
+/// The host of the group, and the end of the links. It does nothing once the node is gone.
 struct Node(Weak<Strict>);
 
 impl Node {
     fn strict(&self) -> io::Result<Arc<Strict>> {
         self.0.upgrade().ok_or_else(|| io::Error::other("the node has stopped"))
+    }
+}
+
+impl StrictEnd for Node {
+    fn greet(&self, link: &Link) {
+        let Some(strict) = self.0.upgrade() else { return };
+        if strict.shown.borrow().catalog.is_some() {
+            let names = Message::Names(strict.shown_names().into_iter().collect());
+            link.send_strict(false, &[&encode(&names)]);
+        }
+    }
+
+    fn receive(&self, link: &Link, message: &[u8]) -> bool {
+        self.0.upgrade().is_none_or(|strict| strict.receive(link, message))
     }
 }
 
@@ -129,8 +142,9 @@ impl Host for Node {
         // The members belong to no table, so a large transaction does not hold them up.
         let node = engine.driver().lock_for(None);
         let members = node.members();
-        let (left, staying): (Vec<_>, Vec<_>) =
-            members.others().partition(|known| known.state == MemberState::Left);
+        let staying = members.others().filter(|known| known.state != MemberState::Left);
+        let ended = members.others().filter(|known| known.has_surely_ended());
+        let catalog = strict.catalog.load();
         Surroundings {
             links: engine
                 .mesh()
@@ -138,9 +152,11 @@ impl Host for Node {
                 .iter()
                 .map(|it| (it.peer.name.clone(), it.number))
                 .collect(),
-            expected: engine.membership().expected().least.max(1 + staying.len()),
-            left: left.iter().map(|known| known.member.id.name.clone()).collect(),
-            forgotten: members.forgotten().map(str::to_owned).collect(),
+            expected: engine.membership().expected().least.max(1 + staying.count()),
+            is_whole: members.others().all(|known| known.linked),
+            ended: ended.map(|known| known.member.id.name.clone()).collect(),
+            zones: engine.membership().zones(),
+            retired: catalog.iter().flat_map(|it| &it.facts.retired).copied().collect(),
         }
     }
 
@@ -159,6 +175,10 @@ impl Host for Node {
 
     fn applied(&self, index: u64) {
         self.0.upgrade().inspect(|strict| _ = strict.applied.send_replace(index));
+    }
+
+    fn reach(&self, stage: Stage) {
+        self.0.upgrade().inspect(|strict| strict.reach(stage));
     }
 
     fn skip_lost(&self) -> io::Result<()> {

@@ -1,7 +1,8 @@
 //! The back end of the sequencer for strict tables. A term is a reign, and a round becomes one
 //! entry of the log.
 
-use super::saved::declaration_of;
+use super::catalog::Change;
+use super::level15::declaration_of;
 use super::state::{Command, Message, Refusal, Reign, Strict, answered, encode};
 use crate::sequencer::{Backend, Job, Round, Sequencer};
 use crate::shared::{Execution, SharedTable};
@@ -9,7 +10,7 @@ use std::mem::take;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Refused, Reply, RequestId, TableId};
+use tombolo_core::{Millis, Refused, Reply, RequestId, TableId};
 use tombolo_platform::random;
 
 /// Size of an entry from which its round takes no further request.
@@ -43,9 +44,6 @@ impl Strict {
     /// request or a reply may have been lost with the link before it.
     pub(super) async fn reign(self: Arc<Self>) {
         let mut leader = self.group.leader();
-        drop(leader.wait_for(Option::is_some).await);
-        // A majority of the voters is here. It must serve, whatever the other nodes do.
-        self.engine.driver().lock().begin_at_once();
         let mut claimed = self.claimed.subscribe();
         let mut claimed_in = None;
         loop {
@@ -76,8 +74,34 @@ impl Strict {
 
     /// Asks for an entry in each table in which a key is due: only entries move a table's time.
     fn let_keys_expire(self: &Arc<Self>) {
-        let tables = self.logged_tables();
-        tables.iter().filter(|it| it.has_expired_unlogged()).for_each(|it| self.want_upkeep(it));
+        let time = self.next_time();
+        let is_due = |table: &&Arc<SharedTable>| table.has_expired_unlogged(time);
+        self.tables().iter().filter(is_due).for_each(|table| self.want_upkeep(table));
+    }
+
+    /// Returns the time for the next entry.
+    fn next_time(&self) -> Millis {
+        Millis(self.time().time.min(self.timeline.lock().limit()).max(0) as u64)
+    }
+
+    /// Appends a change of the catalog to the log. Returns false if the bytes are no change.
+    pub(super) fn propose_change(
+        self: &Arc<Self>,
+        id: RequestId,
+        reign: u64,
+        change: &[u8],
+    ) -> bool {
+        if reign == *self.claimed.borrow() {
+            if postcard::from_bytes::<Change>(change).is_err() {
+                return false;
+            }
+            let head = Command::Change { reign, request: (id.origin.0, id.number) };
+            let command = Some([&encode(&head), change].concat());
+            let strict = Arc::clone(self);
+            let computed = Computed { command, replies: Vec::new() };
+            self.spawn(async move { strict.conclude(reign, computed).await });
+        }
+        true
     }
 
     /// Adds a step of upkeep to the next round of a table, if this node leads.
@@ -93,7 +117,7 @@ impl Strict {
         if job.term != *self.claimed.borrow() {
             return;
         }
-        let Some(table) = self.engine.table(table).filter(|table| table.is_strict()) else {
+        let Some(table) = self.table(table) else {
             return self.send_reply(job.id, Reply::Again, *self.applied.borrow());
         };
         if !job.call.is_empty() {
@@ -136,7 +160,7 @@ impl Strict {
     }
 
     /// Sends a reply that holds once its asker has applied the entry `index`.
-    fn send_reply(&self, id: RequestId, reply: Reply, index: u64) {
+    pub(super) fn send_reply(&self, id: RequestId, reply: Reply, index: u64) {
         if id.origin == self.me() {
             self.answer(id.number, reply, index);
         } else if let Some(link) = self.engine.mesh().link(id.origin) {
@@ -181,6 +205,12 @@ impl Backend for Strict {
             _ = reigns.wait_for(|begun| begun.id == reign) => {}
             () = tokio::time::sleep(LOOK) => return false,
         }
+        // A lease that began at a wrong time would end at one.
+        let time = self.time().time;
+        if !self.timeline.lock().allows(time) {
+            tokio::time::sleep(LOOK / 50).await;
+            return false;
+        }
         if round.is_long() {
             let take = |chores: &mut Chores, _| self.take_barriers(chores, reign);
             self.confirm_aside(reign, self.sequencer.change_chores(self, round.table(), take));
@@ -192,11 +222,16 @@ impl Backend for Strict {
         let table = &Arc::clone(round.table());
         let reign = round.term();
         assert_ne!(reign, 0, "only a node that has claimed a reign computes a round");
-        let time = table.next_logged_time();
+        let time = self.next_time().max(table.now());
         let has_jobs = round.has_jobs();
         let is_recent =
-            time.since(table.now()) < GRAIN && !has_jobs && !table.has_expired_unlogged();
-        let head = encode(&Command::Round { reign, declaration: &declaration_of(table) });
+            time.since(table.now()) < GRAIN && !has_jobs && !table.has_expired_unlogged(time);
+        let head = match self.catalog.load().is_some() {
+            true => encode(&Command::Round { reign, table: table.common_id().0 }),
+            false => {
+                encode(&Command::DeclaringRound { reign, declaration: &declaration_of(table) })
+            }
+        };
         let mut entry = table.begin_entry(if is_recent { table.now() } else { time }, head);
         let take = |chores: &mut Chores, _| {
             (self.take_barriers(chores, reign), take(&mut chores.wants_upkeep))
@@ -221,7 +256,7 @@ impl Backend for Strict {
             });
         }
         // A reply may depend on the round's time, which only an entry makes a fact.
-        let needs_time = !replies.is_empty() || wants_upkeep && table.has_expired_unlogged();
+        let needs_time = !replies.is_empty() || wants_upkeep && table.has_expired_unlogged(time);
         let is_logged = entry.has_written() || needs_time && entry.time() > table.now();
         Computed { command: is_logged.then(|| entry.finish()), replies }
     }

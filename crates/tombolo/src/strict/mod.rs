@@ -4,12 +4,22 @@
 //! knows, is sent once, and is executed only in that reign. The asker applies the log like any
 //! node, so it finds there either its answer, or the beginning of another reign. Only in the second
 //! case does it send the request again. So no node has to remember requests.
+//!
+//! The log also owns the catalog: which tables there are, their declarations and their numbers.
 
+mod applying;
 mod asking;
+mod catalog;
+mod changing;
+mod duties;
 mod host;
+mod level15;
 mod log;
 mod saved;
+mod serving;
 mod state;
+mod timeline;
 
+pub use changing::Reservation;
 pub(crate) use host::{check, start};
 pub(crate) use state::Strict;

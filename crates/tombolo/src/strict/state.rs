@@ -1,17 +1,21 @@
 //! The state that the parts of the shell share, and its messages.
 
+use super::catalog::Catalog;
+use super::timeline::{Clocks, Timeline, Told};
+use crate::clock::{now, steady};
 use crate::engine::Engine;
 use crate::sequencer::Sequencer;
+use crate::shared::SharedTable;
+use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Done, Incarnation, Refused, Reply, RequestId, TableId};
-use tombolo_raft::Group;
-use tombolo_status::StrictStatus;
+use tombolo_raft::{Group, Stage};
 
 /// A time in which one process executes the requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -26,11 +30,25 @@ pub(super) struct Reign {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command<'a> {
     Begin(Reign),
-    /// The entry of a round follows. It is void in another reign, because its table may have
-    /// changed since. The table is named by its declaration, so that the log alone can restore it.
-    Round {
+    /// A `Round` of level 15, whose table is named by its declaration.
+    DeclaringRound {
         reign: u64,
         declaration: &'a [u8],
+    },
+    /// The first catalog: the tables of level 15, each as the frame of its `Declare`. Only the
+    /// first such entry counts.
+    Adopt(#[serde(borrow)] Vec<&'a [u8]>),
+    /// The entry of a round follows. It is void in another reign, because its table may have
+    /// changed since.
+    Round {
+        reign: u64,
+        table: u64,
+    },
+    /// A change of the catalog follows, with the origin and the number of its request. It is void
+    /// in another reign, because its asker sends it again then.
+    Change {
+        reign: u64,
+        request: (u64, u64),
     },
 }
 
@@ -44,6 +62,17 @@ pub(super) enum Message {
     /// The result of a request that wrote nothing, or its answer follows. It holds once the asker
     /// has applied the entry `index`.
     Reply { number: u64, index: u64, refusal: Option<Refusal> },
+    /// A change of the catalog follows. This and all later messages are of level 16.
+    Change { reign: u64, number: u64 },
+    /// Asks for a `Reply` once the node shows this version of the catalog.
+    Await { number: u64, version: u64 },
+    /// The sender belongs to a group, whose tables have these names. It is the first message of a
+    /// link.
+    Names(Vec<String>),
+    /// The time of a node, for its leader.
+    Time(Told),
+    /// The receiver was removed from the cluster.
+    Removed,
 }
 
 /// The reason why a leader has not executed a request.
@@ -85,6 +114,25 @@ pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(head).expect("a vector takes any size")
 }
 
+/// The knowledge of the catalog that a node acts on.
+#[derive(Default)]
+pub(super) struct Shown {
+    pub(super) catalog: Option<Arc<Catalog>>,
+    /// Number of times that `catalog` was set.
+    pub(super) changes: u64,
+    pub(super) stage: Stage,
+    /// True once the files have been read for the first time.
+    pub(super) is_loaded: bool,
+    /// The names that the node's files or its peers have told, if they know of a group. They count
+    /// until the log has caught up.
+    pub(super) told: Option<BTreeSet<String>>,
+}
+
+/// Returns the readings of this node's clocks.
+pub(super) fn clocks() -> Clocks {
+    Clocks { steady: steady().0 as i64, cluster: now().0 as i64 }
+}
+
 /// The strict tables of one node.
 pub(crate) struct Strict {
     pub(super) engine: Arc<Engine>,
@@ -101,8 +149,20 @@ pub(crate) struct Strict {
     pub(super) sequencer: Sequencer<Strict>,
     /// The number of this node's next request.
     pub(super) requests: AtomicU64,
-    /// The tables that the log has entries for.
+    /// The catalog as of the last applied entry. `None` at level 15. It changes only under the lock
+    /// of the node machine.
+    pub(super) catalog: ArcSwapOption<Catalog>,
+    /// The catalog that users see. They do not see the steps by which the log catches up.
+    pub(super) shown: watch::Sender<Shown>,
+    /// At level 15: the tables that the log has entries for.
     pub(super) logged: Mutex<BTreeSet<TableId>>,
+    pub(super) timeline: Mutex<Timeline>,
+    /// Number of ticks in a row at which this node has not kept up with a leader.
+    pub(super) unled: AtomicU64,
+    /// Notified again and again during an outage.
+    pub(super) failing: Notify,
+    /// Cancelled when this node learns that it was removed.
+    pub(super) removed: CancellationToken,
     /// Cancelled once the group has closed its files.
     pub(super) ended: CancellationToken,
 }
@@ -127,11 +187,43 @@ impl Strict {
         recovered.unwrap_or_else(|| Err("the node has stopped".to_owned()))
     }
 
-    pub(crate) fn status(&self) -> Option<StrictStatus> {
-        self.group.status()
+    pub(super) fn is_current(&self) -> bool {
+        self.shown.borrow().stage == Stage::Current
     }
 
-    /// Makes another node lead, if this one does.
+    /// Returns the logged offset of the time.
+    pub(super) fn offset(&self) -> i64 {
+        self.catalog.load().as_ref().map_or(0, |catalog| catalog.facts.offset)
+    }
+
+    /// Returns this node's time of the strict tables.
+    pub(super) fn time(&self) -> Told {
+        let offset = self.offset();
+        self.timeline.lock().read(clocks(), offset)
+    }
+
+    /// Returns the table that other nodes know by this id.
+    pub(super) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
+        match &*self.catalog.load() {
+            Some(catalog) => catalog.tables.get(&id).map(Arc::clone),
+            None => self.engine.table(id).filter(|table| table.is_strict()),
+        }
+    }
+
+    /// Returns the tables whose records the log has.
+    pub(super) fn tables(&self) -> Vec<Arc<SharedTable>> {
+        match &*self.catalog.load() {
+            Some(catalog) => catalog.tables.values().map(Arc::clone).collect(),
+            None => self.declared_tables(),
+        }
+    }
+
+    /// Waits until this node learns that it was removed.
+    pub(crate) async fn removed(&self) {
+        self.removed.cancelled().await;
+    }
+
+    /// Gives the vote and the lead of this node to others, as far as it can.
     pub(crate) async fn hand_over(&self) {
         self.group.hand_over().await;
     }
@@ -151,7 +243,7 @@ mod tests {
     #[test]
     fn commands_and_messages_are_frozen() {
         let begin = Command::Begin(Reign { id: 1, leader: 2 });
-        let round = Command::Round { reign: 1, declaration: b"table" };
+        let round = Command::DeclaringRound { reign: 1, declaration: b"table" };
         assert_frozen("strict-commands", &encode(&[begin, round]));
         let reply = |refusal| Message::Reply { number: 1, index: 2, refusal };
         let messages = [

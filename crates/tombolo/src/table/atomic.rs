@@ -32,6 +32,25 @@ impl RawTable {
         Ok(())
     }
 
+    /// Returns the reason why this node has not served this strict table for some seconds: it has
+    /// no leader, cannot keep up with it, or its disk hangs. Its copy may be outdated then. Always
+    /// `None` for other tables.
+    pub fn outage(&self) -> Option<WriteError> {
+        self.is_strict().then(|| self.handle.strict.outage())?.map(WriteError::NoMajority)
+    }
+
+    /// Waits for an [outage](RawTable::outage), and returns it.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn next_outage(&self) -> WriteError {
+        if !self.is_strict() {
+            return std::future::pending().await;
+        }
+        WriteError::NoMajority(self.handle.strict.next_outage().await)
+    }
+
     /// Returns the number of times that this node has begun to replace its copy of a strict table,
     /// by a snapshot or after a fault of its disk. A barrier covers no read after the next time.
     pub fn reloads(&self) -> u64 {

@@ -18,7 +18,8 @@ impl RawTable {
     pub(crate) fn new(shared: Arc<SharedTable>, handle: Arc<Handle>) -> RawTable {
         let count = shared.declaration().fragments;
         let encoding = shared.declaration().encoding;
-        let id = |fragment| TableId::of_fragment(shared.name(), shared.generation(), fragment);
+        let id =
+            |fragment| TableId::of_fragment(shared.declared_name(), shared.generation(), fragment);
         let ids = (0..count).map(id);
         let all = || ids.map(|id| handle.engine.table(id)).collect::<Option<Arc<[_]>>>();
         let fragments = if count > 1 { all() } else { None };

@@ -35,15 +35,13 @@ pub struct TableInfo {
 impl RawTable {
     /// Returns true if the declaration has changed since the table was created.
     pub fn was_altered(&self) -> bool {
-        self.engine().driver().lock().views_of(self.name()).iter().any(|view| view.epoch > 0)
+        self.shared.epochs().current() > 0
     }
 
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
-        let (views, leader) = {
-            let node = self.engine().driver().lock();
-            (node.views_of(self.name()), node.leader_name().to_owned())
-        };
+        let views = self.engine().views_of(&self.shared);
+        let leader = self.engine().driver().lock().leader_name().to_owned();
         let carried: &[Incarnation] = views.first().map_or(&[], |view| &view.carried_by);
         // A node counts as joined when all fragments are synced with it.
         let is_joined = |peer: &&Incarnation| !views.iter().any(|view| view.missing.contains(peer));

@@ -205,8 +205,7 @@ impl RawTable {
 
     /// True if the table is synced with every node that is linked now.
     pub fn is_complete(&self) -> bool {
-        let fragments = self.engine().driver().lock().views_of(self.name());
-        // The name may belong to a new table by now, while this handle refers to the dropped one.
+        let fragments = self.engine().views_of(&self.shared);
         !self.is_withdrawn()
             && fragments.iter().all(|view| view.writable && view.missing.is_empty())
     }

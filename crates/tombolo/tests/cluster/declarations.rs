@@ -91,7 +91,7 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     let minute = Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::default() };
     let refused = node.table_with::<u8, u8>("t", minute.clone()).await.unwrap_err().to_string();
     assert!(refused.contains("admin().alter"), "{refused}");
-    node.admin().alter("t", minute.clone()).unwrap();
+    node.admin().alter("t", minute.clone()).await.unwrap();
     node.table_with::<u8, u8>("t", minute).await.unwrap();
     let refused =
         node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();

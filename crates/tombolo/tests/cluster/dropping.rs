@@ -17,9 +17,9 @@ async fn a_dropped_table_is_gone_everywhere_and_can_be_made_anew() {
     before[0].insert(b"k", &[7; 100_000], None).unwrap();
     equal(&before).await;
     let mut watch = before[2].watch(Filter::All);
-    nodes[1].admin().drop_table("t").unwrap();
+    nodes[1].admin().drop_table("t").await.unwrap();
     until("it is gone", || nodes.iter().all(|node| lacks(node, "t"))).await;
-    assert_eq!(nodes[0].admin().drop_table("t"), Err(AdminError::NoTable("t".to_owned())));
+    assert_eq!(nodes[0].admin().drop_table("t").await, Err(AdminError::NoTable("t".to_owned())));
     assert_eq!(before[0].insert(b"k", b"v", None), Err(WriteError::Withdrawn));
     assert!(!before[0].is_complete());
     until("its records are freed", || before.iter().all(|table| table.info().bytes == 0)).await;
@@ -42,7 +42,7 @@ async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
     let mut slow = tables[0].watch_changes(Filter::All);
     let mut other = tables[0].watch_changes(Filter::All);
     tables[0].insert(b"k", b"last", None).unwrap();
-    nodes[0].admin().drop_table("t").unwrap();
+    nodes[0].admin().drop_table("t").await.unwrap();
     // This one ends with the table, and the slow one has not read anything until then.
     while other.next().await.is_some() {}
     let key: Arc<[u8]> = b"k".as_slice().into();
@@ -66,7 +66,7 @@ async fn a_table_with_fragments_is_dropped_whole() {
         }
         let other = nodes[1].raw_table_with("spread", spread.clone()).await.unwrap();
         equal(&[table, other]).await;
-        nodes[usize::from(round % 2)].admin().drop_table("spread").unwrap();
+        nodes[usize::from(round % 2)].admin().drop_table("spread").await.unwrap();
         until("it is gone", || nodes.iter().all(|node| lacks(node, "spread"))).await;
     }
 }
@@ -83,7 +83,7 @@ async fn a_table_stays_dropped_although_a_node_and_its_snapshots_were_away() {
     records[0].insert(b"k", b"v", None).unwrap();
     equal(&records).await;
     goes.leave().await;
-    stays.admin().drop_table("t").unwrap();
+    stays.admin().drop_table("t").await.unwrap();
     stays.leave().await;
     drop((records, stays, goes));
 

@@ -173,7 +173,7 @@ async fn a_table_keeps_its_encoding() {
     node.table::<u8, u8>("typed").await.unwrap();
     node.raw_table_with("bytes", Declaration::default()).await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    node.admin().alter("typed", newest.clone()).unwrap();
+    node.admin().alter("typed", newest.clone()).await.unwrap();
     node.table_with::<u8, u8>("typed", newest.clone()).await.unwrap();
     let errors = [
         node.table::<u8, u8>("bytes").await.unwrap_err(),
@@ -184,7 +184,7 @@ async fn a_table_keeps_its_encoding() {
         assert!(error.to_string().contains("open it as it was created"), "{error}");
     }
     let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
-    assert!(node.admin().alter("bytes", typed).is_err());
+    assert!(node.admin().alter("bytes", typed).await.is_err());
 
     let other = start("b", &[]).await;
     restored(&other, &file(&node, None).await, false).await;

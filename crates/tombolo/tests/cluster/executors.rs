@@ -123,6 +123,7 @@ fn call_raw(db: &Database) {
     each!(raw.watch(Filter::All).with_prompt_expiry().next());
     let mut watch = raw.watch_keys([&b"absent"[..]]);
     _ = poll_once(watch.arrival());
+    _ = poll_once(raw.next_outage());
     each!(watch.next_attempt(true));
 }
 
@@ -144,6 +145,19 @@ fn call_node(node: &Node) {
     _ = poll_once(node.subscriber(0).cut_off());
 }
 
+fn call_admin(node: &Node, consistency: Consistency) {
+    let admin = node.admin();
+    let declaration = || Declaration { consistency, ..Declaration::default() };
+    let table = block_on(node.raw_table_with("changed", declaration())).unwrap();
+    each!(admin.alter("changed", declaration()), admin.alter_with("changed", |it| it));
+    #[cfg(feature = "strict")]
+    if table.is_strict() {
+        each!(admin.reserve(1), admin.create_strict("changed", &declaration(), None));
+        each!(admin.give_number(&table, (1, None)), admin.strict_tables_changed(0));
+    }
+    each!(admin.drop_table(table.name()));
+}
+
 #[test]
 fn no_call_needs_tokio_or_minds_being_dropped() {
     let dir = tempfile::tempdir().unwrap();
@@ -163,6 +177,7 @@ fn no_call_needs_tokio_or_minds_being_dropped() {
             call_raw(&db);
             call_tables(node, consistency);
         }
+        call_admin(&nodes[1], consistency);
     }
     let node = &nodes[1];
     call_node(node);

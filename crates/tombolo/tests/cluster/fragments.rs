@@ -188,10 +188,10 @@ async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number()
     let tables = declare(&nodes, "x", &four(Kind::Set)).await;
     fill(&tables[0], &keys(50), b"v");
     let fewer = Declaration { fragments: 2, ..four(Kind::Set) };
-    let refused = nodes[0].admin().alter("x", fewer.clone()).unwrap_err();
+    let refused = nodes[0].admin().alter("x", fewer.clone()).await.unwrap_err();
     assert!(matches!(refused, AdminError::Fragments { ours: 4, wanted: 2, .. }), "{refused}");
     let altered = Declaration { policy: Policy::MergeOnly, ..four(Kind::Set) };
-    nodes[1].admin().alter("x", altered.clone()).unwrap();
+    nodes[1].admin().alter("x", altered.clone()).await.unwrap();
     until("all know it", || tables.iter().all(|table| table.declaration() == altered)).await;
     assert_eq!((status(&nodes[0]).epoch, status(&nodes[1]).epoch), (1, 1));
     cut_apart(&nodes[..1], &nodes[1..]);

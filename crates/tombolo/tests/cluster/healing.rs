@@ -377,13 +377,19 @@ async fn a_policy_is_altered_while_writers_go_on() {
         }
     });
     let hides = Declaration { owner_down: OwnerDown::Hide, ..Declaration::default() };
-    assert!(nodes[0].admin().alter("x", hides).unwrap_err().to_string().contains("newest"));
+    assert!(nodes[0].admin().alter("x", hides).await.unwrap_err().to_string().contains("newest"));
     let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     assert!(
-        nodes[0].admin().alter("x", bag).unwrap_err().to_string().contains("cannot be altered")
+        nodes[0]
+            .admin()
+            .alter("x", bag)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("cannot be altered")
     );
-    assert!(nodes[0].admin().alter("y", declared("newest")).is_err());
-    nodes[2].admin().alter("x", declared("merge_only")).unwrap();
+    assert!(nodes[0].admin().alter("y", declared("newest")).await.is_err());
+    nodes[2].admin().alter("x", declared("merge_only")).await.unwrap();
     until("all know it", || {
         tables.iter().all(|table| table.declaration().policy == Policy::MergeOnly)
     })

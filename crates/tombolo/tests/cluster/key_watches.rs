@@ -131,6 +131,6 @@ async fn an_arrival_wakes_the_watch_that_has_waited_longest() {
     let mut late = watch(&follower, "late");
     leader.set::<String>("late").insert("1").await.unwrap();
     assert!(has_arrival(&mut late), "it came before the wait began");
-    nodes[0].admin().drop_table("shop").unwrap();
+    nodes[0].admin().drop_table("shop").await.unwrap();
     timeout(PATIENCE, third.arrival()).await.unwrap();
 }

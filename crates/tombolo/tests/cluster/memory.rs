@@ -58,7 +58,7 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     let node = start("n1", &[]).await;
     let bag = node.bag::<String, Vec<u8>>("b").await.unwrap();
     let limit = Declaration { max_memory: Some(100_000), ..bag.raw().declaration() };
-    node.admin().alter("b", limit).unwrap();
+    node.admin().alter("b", limit).await.unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));
     let refused = bag.insert_many(objects(200)).await.unwrap_err();
     assert!(matches!(refused, WriteError::MemoryFull), "{refused}");
@@ -85,7 +85,7 @@ async fn a_full_leader_refuses_atomic_operations_that_grow() {
 /// Fills a table beyond the limit of the first node, which writes. Returns the number of records.
 async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec<bool>, u64) {
     let (nodes, tables) = cluster(2).await;
-    nodes[0].admin().alter("t", Declaration { evict, ..Declaration::default() }).unwrap();
+    nodes[0].admin().alter("t", Declaration { evict, ..Declaration::default() }).await.unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
     nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
     let value = [7; 10_000];
@@ -118,7 +118,7 @@ async fn a_collection_is_evicted_as_a_whole() {
     let (nodes, tables) = cluster(2).await;
     let evicts =
         Declaration { evict: Evict::AllKeysLru, policy: Policy::Newest, ..Declaration::default() };
-    nodes[0].admin().alter("t", evicts.clone()).unwrap();
+    nodes[0].admin().alter("t", evicts.clone()).await.unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration() == evicts)).await;
     nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
     for number in 0..400_u32 {
@@ -161,7 +161,7 @@ async fn a_large_collection_is_evicted_in_one_step() {
     add_members(&table, 0..17_000).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
-    node.admin().alter("large", evicts).unwrap();
+    node.admin().alter("large", evicts).await.unwrap();
     table.insert(b"string", b"1", None).unwrap();
     assert!(!table.look(|at| at.exists(b"set")));
     until("the members are freed", || table.len() == 1).await;
@@ -176,7 +176,7 @@ async fn a_transaction_does_not_evict_the_collection_that_it_extends() {
     add_members(&table, 0..200).unwrap();
     let max_memory = Some(table.info().bytes as u64);
     let evicts = Declaration { evict: Evict::AllKeysRandom, max_memory, ..newest };
-    node.admin().alter("large", evicts).unwrap();
+    node.admin().alter("large", evicts).await.unwrap();
     assert_eq!(add_members(&table, 200..210), Err(WriteError::MemoryFull));
     assert_eq!(node.memory().evicted, 0);
 }
@@ -211,7 +211,7 @@ async fn a_table_may_have_a_limit_of_its_own() {
     table.insert(b"new", &[7; 1_000], None).unwrap();
 
     let evicts = Declaration { evict: Evict::AllKeysLfu, ..small };
-    node.admin().alter("small", evicts).unwrap();
+    node.admin().alter("small", evicts).await.unwrap();
     for number in 0..250u32 {
         // Key 1 is read often, and then no more.
         (number..100).for_each(|_| table.read(&1u32.to_be_bytes(), |_| ()));

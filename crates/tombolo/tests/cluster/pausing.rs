@@ -112,7 +112,7 @@ async fn nobody_waits_for_the_end_of_a_pause_once_the_table_is_dropped() {
     let writer = tokio::spawn(async move { table.unpaused().await.map(drop) });
     let_them_wait().await;
     assert!(!writer.is_finished());
-    nodes[0].admin().drop_table("t").unwrap();
+    nodes[0].admin().drop_table("t").await.unwrap();
     assert_eq!(writer.await.unwrap(), Err(WriteError::Withdrawn));
 }
 

@@ -101,7 +101,7 @@ async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down(
     drop(nodes.pop());
     let new = builder("n4").join([nodes[0].status().address]).start().await.unwrap();
     until("the new node knows them, too", || knows(&new, 4)).await;
-    assert_eq!(new.status().level, *Node::PROTOCOLS.start());
+    assert_eq!(new.status().level, *Node::PROTOCOLS.end(), "a new cluster needs no upgrade");
     assert_eq!(nodes[0].admin().finish_upgrade(), Ok(*Node::PROTOCOLS.end()));
 }
 
@@ -110,9 +110,7 @@ async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("level");
     let start = || builder("n1").data_dir(dir.path()).start();
-    start().await.unwrap().leave().await;
     let (lowest, highest) = Node::PROTOCOLS.into_inner();
-    assert_eq!(std::fs::read_to_string(&file).unwrap(), format!("{lowest}\n"));
     for (level, remedy) in [
         ((highest + 1).to_string(), "start that release"),
         ((lowest - 1).to_string(), "tombolo upgrade finish"),
@@ -123,4 +121,19 @@ async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
         assert!(error.contains(remedy), "{error}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), level);
     }
+}
+
+#[tokio::test]
+async fn a_new_node_keeps_to_the_level_of_an_older_cluster() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let files = dirs.each_ref().map(|dir| dir.path().join("level"));
+    let lowest = *Node::PROTOCOLS.start();
+    let new = builder("new").data_dir(dirs[0].path()).start().await.unwrap();
+    assert!(!files[0].exists());
+    std::fs::write(&files[1], format!("{lowest}\n")).unwrap();
+    let old = builder("old").join([new.status().address]).data_dir(dirs[1].path());
+    let old = old.start().await.unwrap();
+    until("they are linked", || !new.status().links.is_empty()).await;
+    assert_eq!([new.status().level, old.status().level], [lowest; 2]);
+    assert_eq!(std::fs::read(&files[0]).unwrap(), std::fs::read(&files[1]).unwrap());
 }

@@ -290,7 +290,7 @@ async fn every_interval_will_do() {
     let never = builder("never").data_dir(dir.path().join("never")).snapshot_every(Duration::MAX);
     let never = never.start().await.unwrap();
     never.raw_table_with("t", Declaration::default()).await.unwrap();
-    never.admin().drop_table("t").unwrap();
+    never.admin().drop_table("t").await.unwrap();
     until("the drop is on disk", || !files(&dir.path().join("never"), ".dropped").is_empty()).await;
 }
 

@@ -13,6 +13,8 @@ use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
 use crate::time::Millis;
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 /// Number of tables, fragments included, up to which this node creates the tables of its peers.
@@ -78,7 +80,7 @@ impl<T: Tables> Node<T> {
         epochs: Epochs,
         members: &[Member],
     ) -> Result<(TableId, Vec<Effect>), DeclareError> {
-        let (base, generation, fragment) = fragment::split(name);
+        let (base, generation, fragment) = fragment::split_name(name);
         check(&declaration, fragment)?;
         if generation < self.generation(base) {
             return Err(DeclareError::Dropped(base.into()));
@@ -109,17 +111,41 @@ impl<T: Tables> Node<T> {
             return Ok((id, self.cx.effects.take()));
         }
         // Learn the members first: a table that hides refuses records of superseded processes.
-        self.membership.learn(
-            &mut self.cx,
-            &mut self.replication,
-            now,
-            Incarnation::NOBODY,
-            members,
-        );
+        self.learn_members(now, members);
         self.add_table(now, base, &declaration, &epochs);
         self.cx.catalog.settle(id);
         self.cx.catalog.fragments(id).iter().for_each(|id| self.replication.on_restored(*id));
         Ok((id, self.cx.effects.take()))
+    }
+
+    /// Takes in the members that an earlier process knew, as [`Node::restore`] does.
+    pub fn restore_members(&mut self, now: Millis, members: &[Member]) -> Vec<Effect> {
+        self.learn_members(now, members);
+        self.cx.effects.take()
+    }
+
+    fn learn_members(&mut self, now: Millis, members: &[Member]) {
+        let Node { cx, replication, membership, .. } = self;
+        membership.learn(cx, replication, now, Incarnation::NOBODY, members);
+    }
+
+    /// Sets the names of the strict tables, which their log owns (rule 17). A table of such a name
+    /// that was never in use is removed, and is not taken from a peer. One that was in use stays,
+    /// and is replicated as before.
+    pub fn set_logged(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
+        for name in self.logged.set_names(names) {
+            let Some(home) = self.cx.catalog.find(&name) else { continue };
+            if !self.cx.catalog[home].epochs.is_settled() {
+                self.remove_table(home);
+                continue;
+            }
+            // The peers may have set it aside, before it was in use.
+            self.cx.catalog.fragments(home).iter().for_each(|id| self.cx.declare_to_all(*id));
+        }
+        for ((from, name), (declaration, epochs)) in self.logged.take_set_aside() {
+            self.on_declare(now, from, &name, &declaration, &epochs);
+        }
+        self.cx.effects.take()
     }
 
     /// Alters a table on this node, and announces the change to the cluster. A node's writes belong
@@ -137,7 +163,7 @@ impl<T: Tables> Node<T> {
     ) -> Result<Vec<Effect>, AdminError> {
         let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
         let known = &self.cx.catalog[home];
-        known.check_alteration(&declaration)?;
+        known.declaration.check_alteration(name, &declaration)?;
         if known.declaration != declaration {
             let epochs = known.epochs.after(&known.declaration);
             let epochs = epochs.ok_or_else(|| AdminError::TooOften(name.into()))?;
@@ -188,15 +214,20 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Removes a table with all its fragments and their running syncs, and ends their requests.
+    /// Removes a table with all its fragments.
     fn remove_table(&mut self, home: TableId) {
         for id in self.cx.catalog.fragments(home).iter().copied() {
-            self.leaders.remove(id, &mut self.cx.effects);
-            self.holds.remove(id);
-            self.replication.remove(id);
-            self.cx.attention.remove(id);
+            self.end_work_on(id);
             self.cx.catalog.remove(id);
         }
+    }
+
+    /// Ends the syncs and the requests of one fragment.
+    pub(super) fn end_work_on(&mut self, id: TableId) {
+        self.leaders.remove(id, &mut self.cx.effects);
+        self.holds.remove(id);
+        self.replication.remove(id);
+        self.cx.attention.remove(id);
     }
 
     pub(super) fn on_declare(
@@ -207,17 +238,25 @@ impl<T: Tables> Node<T> {
         declaration: &Declaration,
         epochs: &Epochs,
     ) {
-        let (base, generation, fragment) = fragment::split(name);
+        let (base, generation, fragment) = fragment::split_name(name);
         if let Err(error) = check(declaration, fragment) {
             return self.refuse_peer(from, base, error);
         }
         // The peer has not learned yet that the table was dropped.
-        if generation < self.generation(base) {
+        if generation < self.generation(base) || self.is_for_the_log(declaration) {
             return;
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let home = self.id_of(base);
         let is_new = !self.cx.catalog.has(home);
+        let gives_way = is_new && self.logged.has(base) && !epochs.is_settled();
+        if gives_way || self.has_strict_in_place_of(home, declaration) {
+            // The strict table may have been dropped already, further on in the log.
+            self.logged.set_aside(from, name, declaration, epochs);
+            if is_new {
+                return;
+            }
+        }
         let is_full = self.cx.catalog.len() + usize::from(declaration.fragments) > MOST_TABLES;
         if is_new && is_full || !self.cx.catalog.has_ids_for(base, declaration) {
             return self.refuse_peer(from, base, DeclarationError::NoRoom { most: MOST_TABLES });

@@ -3,6 +3,7 @@
 //! Ids of tables that come from outside are checked here. The parts rely on their being declared.
 
 mod declarations;
+mod level15;
 mod opening;
 mod operations;
 mod status;
@@ -14,6 +15,7 @@ use super::event::{Effect, Event};
 use super::hold::{Holding, Holds};
 use super::host::Tables;
 use super::leaders::Leaders;
+use super::logged::Logged;
 use super::meeting::Meetings;
 use super::membership::Membership;
 use super::replication::Replication;
@@ -32,6 +34,9 @@ pub struct Node<T> {
     leaders: Leaders,
     meetings: Meetings,
     membership: Membership,
+    logged: Logged,
+    /// True once the log owns the strict tables.
+    has_released: bool,
 }
 
 impl<T: Tables> Node<T> {
@@ -43,6 +48,8 @@ impl<T: Tables> Node<T> {
             leaders: Leaders::default(),
             meetings: Meetings::default(),
             membership: Membership::new(&settings),
+            logged: Logged::default(),
+            has_released: false,
             cx: Context::new(settings, host, now),
         }
     }
@@ -128,6 +135,7 @@ impl<T: Tables> Node<T> {
         self.membership.on_unlinked(&mut self.cx, &mut self.replication, now, id, closed);
         let peer = id.incarnation();
         self.replication.end_syncs(peer);
+        self.logged.forget(peer);
         for table in self.cx.catalog.ids().collect::<Vec<_>>() {
             // Another leader may answer the requests that the peer took with it.
             self.leaders.ask_again(now, peer, table);

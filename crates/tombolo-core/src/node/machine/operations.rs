@@ -36,12 +36,6 @@ impl<T: Tables> Node<T> {
         self.cx.effects.take()
     }
 
-    /// Makes a node that has not joined go on as with [`BeginRule::at_once`](crate::BeginRule),
-    /// from the next tick on.
-    pub fn begin_at_once(&mut self) {
-        self.cx.settings.begin.at_once = true;
-    }
-
     /// Makes the nodes choose a leader of `table`. Without this call, they do so for an `eventual`
     /// table only at its first request.
     pub fn collect_leases(&mut self, now: Millis, table: TableId) -> Vec<Effect> {

@@ -44,6 +44,11 @@ impl<T: Tables> Node<T> {
             && self.membership.dials().is_patient()
     }
 
+    /// Returns true if a node that is not linked may run at an address that this node knows.
+    pub fn may_miss_nodes(&self) -> bool {
+        self.membership.dials().may_miss_nodes()
+    }
+
     /// Returns true during a rehearsal, in which every table is held apart from returning islands.
     pub fn is_rehearsing(&self) -> bool {
         self.holds.is_rehearsal()

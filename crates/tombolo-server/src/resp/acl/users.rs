@@ -214,6 +214,11 @@ impl Users {
         self.find(DEFAULT_USER).unwrap_or_else(unrestricted)
     }
 
+    /// Returns true if neither this node nor a linked one has ever changed a user.
+    pub(crate) fn are_as_configured(&self) -> bool {
+        self.node.raw_table(USERS).is_none()
+    }
+
     /// False until this node has joined its cluster and knows the users there.
     pub(crate) fn are_known(&self) -> bool {
         if self.has_joined.load(Ordering::Relaxed) {
@@ -222,8 +227,9 @@ impl Users {
         let is_ready = |name| self.node.raw_table(name).map(|table| table.is_writable());
         let [default, users] = [DEFAULT_TABLE, USERS].map(is_ready);
         // The users' table may be created later. A ready node refuses no client while it opens.
-        let are_known =
-            default != Some(false) && (users != Some(false) || self.node.missing().is_empty());
+        let are_known = self.node.has_joined()
+            && default != Some(false)
+            && (users != Some(false) || self.node.missing().is_empty());
         if are_known && default.is_some() {
             self.has_joined.store(true, Ordering::Relaxed);
         }

@@ -190,6 +190,8 @@ pub(crate) struct Details {
     pub(crate) library_version: String,
     pub(crate) protocol: Protocol,
     pub(crate) table: String,
+    /// True if that table is strict.
+    pub(crate) is_strict: bool,
     /// The database number by which the table was selected, unless that was by its name.
     pub(crate) number: Option<u8>,
     /// Numbers of subscriptions: to channels, patterns and shard channels.

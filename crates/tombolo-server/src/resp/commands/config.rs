@@ -260,7 +260,7 @@ async fn set_policy(session: &mut Session, evict: Evict) -> Done {
     if session.number.is_none() {
         let declaration = Declaration { evict, ..session.table.declaration() };
         let altered = session.shared.node.admin().alter(session.table.name(), declaration);
-        altered.map_err(OperationError::from)?;
+        altered.await.map_err(OperationError::from)?;
     }
     let (table, receipt) = session.shared.set_eviction_policy(evict).await?;
     session.writes.wrote(&table, receipt);

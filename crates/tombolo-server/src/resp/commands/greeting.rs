@@ -71,7 +71,7 @@ fn quit(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 fn reset(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let shared = Arc::clone(&session.shared);
     session.login = Login::new(&shared, session.client.address);
-    session.select(Selected { table: shared.default_table.clone(), number: Some(0) });
+    session.select(Selected { table: shared.default_table(), number: Some(0) });
     session.wanted = Wanted::All;
     session.monitoring = None;
     // Dropping the connection's pauses ends them.
@@ -214,6 +214,9 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
     let number = number.transpose()?;
     let name = number.map_or_else(|| quoted(args.at(1), 256), |number| shared.table_name(number));
     let table = match (shared.node.raw_table(&name), number) {
+        (Some(table), Some(number)) if shared.lacks_logged_number(&table, number) => {
+            shared.open_database(number).await?
+        }
         (Some(table), _) => table,
         (None, Some(number)) => shared.open_database(number).await?,
         (None, None) => {
@@ -222,9 +225,10 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
             return Err(Failure::Other(text));
         }
     };
+    number.map_or(Ok(()), |number| shared.check_fixed(number, table.is_strict()))?;
     // The first sync of a table that another node has just created takes only milliseconds. A node
     // that is still joining may take long, so its clients get LOADING from their next command.
-    if !table.is_writable() && shared.default_table.is_writable() {
+    if !table.is_writable() && shared.node.has_joined() {
         let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
     }
     session.select(Selected { table, number });

@@ -119,7 +119,7 @@ fn memory(shared: &Shared, text: &mut String) -> fmt::Result {
     }
     write!(text, "mem_clients_normal:{}\r\n", memory.clients)?;
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
-    let policy = shared.default_table.declaration().evict;
+    let policy = shared.default_table().declaration().evict;
     write!(text, "maxmemory_policy:{policy}\r\n")?;
     let (libraries, functions) = shared.libraries.counts();
     write!(text, "number_of_cached_scripts:{}\r\n", Scripts(&shared.node).count())?;

@@ -10,7 +10,7 @@ use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINI
 
 use super::config::parse_memory;
 use super::row::{Row, boxed, help, later, now};
-use crate::declare::{DeclarationChanges, Field, PATIENCE};
+use crate::declare::{DeclarationChanges, Field};
 use crate::operate::OperationError;
 use crate::resp::failure;
 use crate::resp::session::Session;
@@ -44,6 +44,8 @@ pub(super) const ROWS: &[Row] = &[
         .scope(|_| Scope::Named(2))),
     now(forget, Spec::server("tombolo|forget", 3, ADMIN | WHILE_JOINING, Group::Server, "node",
         "Forgets a member that is down and does not come back.")),
+    later(boxed!(remove), Spec::server("tombolo|remove", 3, ADMIN, Group::Server, "node",
+        "Takes another node out of the cluster for good.")),
     now(approve, Spec::server("tombolo|approve", 3, ADMIN, Group::Server, "table",
         "Merges a table that waits for an operator's approval.").scope(|_| Scope::Named(2))),
     now(choose, Spec::server("tombolo|choose", 3, ADMIN, Group::Server, "table",
@@ -74,14 +76,18 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn strict(reply: &mut Reply, group: &StrictStatus) {
-    reply.map(5);
+    reply.map(8);
     reply.field("leader").or_null(group.leader.as_deref(), Reply::text);
     reply.field("unavailable").or_null(group.unavailable.as_deref(), Reply::text);
     reply.field("alarms").each(&group.alarms, |reply, alarm| reply.text(alarm));
+    reply.field("warnings").each(&group.warnings, |reply, warning| reply.text(warning));
+    reply.field("survives").or_null(group.survives.map(u64::from), Reply::unsigned);
+    reply.field("clock_offset_ms").integer(group.clock_offset_ms);
     reply.field("applied").unsigned(group.applied);
     reply.field("members").each(&group.members, |reply, member| {
-        reply.map(4);
+        reply.map(5);
         reply.field("name").text(&member.name);
+        reply.field("zone").or_null(member.zone.as_deref(), Reply::text);
         reply.field("votes").boolean(member.votes);
         reply.field("up").boolean(member.up);
         reply.field("lag").or_null(member.lag, Reply::unsigned);
@@ -208,6 +214,13 @@ fn forget(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
+async fn remove(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+    let name = whole_name(args.at(2));
+    let removed = session.shared.node.admin().remove(&name).await;
+    reply.integer(removed.map_err(OperationError::from)?.into());
+    Ok(())
+}
+
 fn choose(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let name = whole_name(args.at(2));
     session.shared.node.admin().choose_side(&name).map_err(OperationError::from)?;
@@ -228,13 +241,7 @@ async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Don
     let (name, declaration, index) = parse_create(args)?;
     let node = &session.shared.node;
     declare::check_room(node, &name).map_err(failure::of_write)?;
-    // Succeeds for a table that exists with this declaration, so that it can get a number later.
-    let declared = declare::declare(node, &name, declaration, PATIENCE).await;
-    let table = declared.map_err(failure::of_create)?;
-    if let Some(index) = index {
-        session.shared.give_number(index, &name).await?;
-    }
-    operate::confirm_creation(&table).await?;
+    session.shared.create_table(&name, declaration, index).await?;
     reply.ok();
     Ok(())
 }

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
@@ -13,7 +14,7 @@ use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;
 
 use crate::resp::clients::registry::Unblock;
-use crate::resp::failure::dropped;
+use crate::resp::failure::{dropped, of_call};
 use crate::resp::session::Session;
 
 /// Memory of the place in the line for one key, beside three copies of the key, in bytes.
@@ -101,6 +102,8 @@ impl Pop {
             // The timeout comes first, so that elements which others take cannot put it off.
             () = over => Ok(false),
             arrived = arrived => arrived.map(|()| true),
+            // Elements may arrive on the other nodes, so the client must go there.
+            outage = table.next_outage() => Err(of_call(outage, Duration::ZERO)),
         }
     }
 }

@@ -11,7 +11,7 @@ mod notices;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub(crate) struct Followed {
     pub(crate) table: RawTable,
     /// Database number of the table, for notifications.
     database: AtomicU8,
+    /// True if the table had an outage at the last look.
+    is_unserved: AtomicBool,
     pub(crate) readers: Readers,
     /// State of the watch. Lock it before `readers`.
     reading: Mutex<Reading>,
@@ -142,6 +144,17 @@ impl Notifier {
         self.followed().iter().for_each(|followed| followed.readers.make_room(&self.caches));
     }
 
+    /// Invalidates all caches when an outage of a strict table begins, because its changes do not
+    /// arrive any more.
+    pub(crate) fn invalidate_unserved(&self) {
+        for followed in self.followed() {
+            let is_unserved = followed.table.outage().is_some();
+            if !followed.is_unserved.swap(is_unserved, Ordering::Relaxed) && is_unserved {
+                followed.readers.forget_all(&self.caches);
+            }
+        }
+    }
+
     /// Follows a table from its next change on.
     pub(crate) fn follow(self: &Arc<Notifier>, table: &RawTable) -> Arc<Followed> {
         self.follow_by(table, |table| table.watch_changes(Filter::All))
@@ -154,7 +167,7 @@ impl Notifier {
     ) -> Arc<Followed> {
         let mut tables = lock(&self.tables);
         // The task of a dropped table has ended, and another table may have its name now.
-        tables.retain(|_, followed| !followed.table.is_withdrawn());
+        tables.retain(|name, it| !it.table.is_withdrawn() && it.table.name() == name);
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
             // The watch begins here and not in the task, because the client may read at once.
             let skips = table.skips();
@@ -163,6 +176,7 @@ impl Notifier {
             let followed = Arc::new(Followed {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
+                is_unserved: AtomicBool::new(false),
                 readers: Readers::default(),
                 reading: Mutex::new(Reading { watch, endings: Endings::default(), skips, task }),
             });

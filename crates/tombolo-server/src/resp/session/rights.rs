@@ -7,7 +7,7 @@ use tombolo::raw::RawTable;
 use tombolo_redis::Refusal;
 use tombolo_redis::acl::{Denied, Request, User};
 use tombolo_redis::protocol::{Args, Failure};
-use tombolo_redis::spec::{Spec, WHILE_JOINING};
+use tombolo_redis::spec::{ADMIN, Spec, WHILE_JOINING};
 
 use super::listening::Listens;
 use super::login::Login;
@@ -111,13 +111,22 @@ impl Session {
         })
     }
 
+    /// Returns true for a command on a strict table that a majority serves before this node has
+    /// joined. That needs a majority in which no credentials were ever changed.
+    fn is_served_early(&self, spec: &Spec) -> bool {
+        self.table.is_strict()
+            && !spec.has(ADMIN)
+            && self.table.outage().is_none()
+            && self.shared.users.are_as_configured()
+    }
+
     /// Refuses a command that the client may not execute, and logs the refusal.
     pub(crate) fn authorize(&self, spec: &'static Spec, args: Args<'_>) -> Result<(), Failure> {
         if !self.login.is_done {
             return Err(Failure::NotAuthenticated);
         }
         // The cluster may have revoked the credentials that this node still knows from its files.
-        if self.login.early.is_some() && !spec.has(WHILE_JOINING) {
+        if self.login.early.is_some() && !spec.has(WHILE_JOINING) && !self.is_served_early(spec) {
             return Err(Failure::Loading);
         }
         self.permits(spec, args).map_err(|denied| {

@@ -86,9 +86,10 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn new(shared: Arc<Shared>, client: Arc<ClientInfo>) -> Session {
-        let table = shared.default_table.clone();
+        let table = shared.default_table();
         let login = Login::new(&shared, client.address);
         client.details().table = table.name().to_owned();
+        client.details().is_strict = table.is_strict();
         Session {
             account: client.open_account(&shared.node),
             shared,
@@ -263,6 +264,7 @@ impl Session {
         let mut details = self.client.details();
         table.name().clone_into(&mut details.table);
         details.number = number;
+        details.is_strict = table.is_strict();
         drop(details);
         self.has_keys = has_keys(&table);
         self.writes.selects_another();
@@ -280,8 +282,13 @@ impl Session {
             return Ok(());
         }
         if self.table.is_withdrawn() {
-            let table = self.shared.node.raw_table(self.table.name());
-            let table = table.ok_or_else(|| dropped(&self.table))?;
+            let name = self.table.name();
+            let has_number = self.number.is_none_or(|it| self.shared.table_name(it) == name);
+            let table = self.shared.node.raw_table(name).filter(|_| has_number);
+            // Database 0 is never dropped. It has given way to a strict one, which is on its way.
+            let gone =
+                || if self.number == Some(0) { Failure::Loading } else { dropped(&self.table) };
+            let table = table.ok_or_else(gone)?;
             self.select(Selected { table, number: self.number });
         }
         // A table that waits for its first sync would show too few records. Redis reports the same

@@ -1,5 +1,6 @@
 //! A real node that serves the Redis protocol and HTTP, and clients that speak raw bytes.
 
+pub mod fleet;
 pub mod redis;
 pub mod typed;
 pub mod web;
@@ -311,7 +312,7 @@ pub fn trio_with(settings: &Settings) -> [Server; 3] {
 pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
     let settings = Settings { consistency: Consistency::Strict, ..settings };
     let start = |name: &str, join: Option<&Server>| {
-        let builder = Node::builder().name(name).data_dir(dir.join(name));
+        let builder = Node::builder().name(name).data_dir(dir.join(name)).strict_numbers(0..16);
         let join = join.map(|other| other.node.status().address);
         Server::built(builder.join(join), settings.clone(), true)
     };

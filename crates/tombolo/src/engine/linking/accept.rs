@@ -145,6 +145,6 @@ fn link(
         return;
     };
     let connections = Connections { data, control, topics };
-    let (link, incoming) = Link::new(peer.id, dialled_by, connections, peer.outdated);
-    engine.link_up(link, incoming, &peer.address, peer.members);
+    let (link, incoming) = Link::new(peer.id.clone(), dialled_by, connections, peer.outdated);
+    engine.link_up(link, incoming, peer);
 }

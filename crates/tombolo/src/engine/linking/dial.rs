@@ -226,8 +226,9 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
     let connections = Connections { data, control, topics };
     let me = engine.me().incarnation();
     let (link, incoming) = Link::new(peer.id.clone(), me, connections, peer.outdated);
-    engine.link_up(link, incoming, &peer.address, peer.members);
-    Ok(peer.id)
+    let id = peer.id.clone();
+    engine.link_up(link, incoming, peer);
+    Ok(id)
 }
 
 async fn dial_lane(

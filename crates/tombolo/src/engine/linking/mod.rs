@@ -6,11 +6,12 @@ mod strangers;
 
 use crate::engine::reader::input::LaneError;
 use crate::engine::{Engine, reader};
+use crate::mesh::handshake::Peer;
 use crate::mesh::link::{Incoming, Link};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tombolo_core::{Event, Member};
+use tombolo_core::Event;
 
 impl Engine {
     /// Adds a link whose lanes are all connected.
@@ -19,13 +20,8 @@ impl Engine {
     /// that both ends choose the same. The lower process accepts no link beside one that it has
     /// dialled and confirmed. The higher process gives up its own link in that case. Neither
     /// confirms a link beside one that is up. So a link is replaced only after one end has lost it.
-    fn link_up(
-        self: &Arc<Self>,
-        link: Link,
-        incoming: Incoming,
-        address: &str,
-        members: Vec<Member>,
-    ) {
+    fn link_up(self: &Arc<Self>, link: Link, incoming: Incoming, peer: Peer) {
+        let Peer { address, members, level, profile, .. } = peer;
         if link.peer.started > tombolo_core::latest_believed_start(crate::clock::now()) {
             return self
                 .admission
@@ -48,11 +44,15 @@ impl Engine {
         let link = Arc::new(link);
         tracing::info!(peer = link.peer.name, address, "linked");
         self.forget_name_refusal(Duration::ZERO);
+        self.upgrade.meet(&self.links, level, profile.is_new);
+        self.membership.set_profile(&link.peer.name, Some(profile));
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.links.add(&link);
         self.upgrade.tell_releases(&link);
+        // Before `Linked`, so that the peer knows the strict tables before it opens others.
+        self.links.greet_strict(&link);
         self.handle(Event::Linked { peer: link.peer.clone(), members });
-        self.with_swim(|swim| swim.announce_to(&link.peer, address));
+        self.with_swim(|swim| swim.announce_to(&link.peer, &address));
         self.links.topics().linked(&link);
         // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,
         // and `topics` would keep the old link for ever.
@@ -152,6 +152,8 @@ impl Engine {
             &why,
             link.counters.fresh.load(Relaxed),
         );
+        // The link may have made this node sure since the last tick.
+        self.membership.check_unsure(&self.driver, &self.links);
         self.links.remove(link);
         self.membership.unlinked(&self.links, link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is

@@ -110,7 +110,7 @@ impl Driver {
         self.pump.notified().await;
     }
 
-    pub(in crate::engine) fn has_joined(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.lock().join_state() == JoinState::Joined
     }
 

@@ -91,7 +91,9 @@ impl Life {
             let first = stopped.is_none();
             if first {
                 match &reason {
-                    StopReason::Left | StopReason::Outranked { .. } => tracing::info!("{reason}"),
+                    StopReason::Left | StopReason::Removed | StopReason::Outranked { .. } => {
+                        tracing::info!("{reason}")
+                    }
                     _ => tracing::error!("stopping: {reason}"),
                 }
                 *stopped = Some(reason);

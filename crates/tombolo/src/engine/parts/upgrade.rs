@@ -3,11 +3,15 @@
 //! The level is the version of the protocol that a node writes. It only grows: by the operator's
 //! call on one node, and from there over the links. A node reads every version of its release at
 //! all times, so the nodes need not change over at the same moment.
+//!
+//! A new cluster has the highest level, but writes the lowest until it first needs more. So a node
+//! without files can still join a cluster of the release before.
 
 use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
 use crate::mesh::handshake::Local;
 use crate::mesh::link::Link;
+use crate::mesh::profile::Profile;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,24 +35,25 @@ pub(crate) struct Upgrade {
     me: Incarnation,
     /// The level, which the handshakes read too.
     level: Arc<AtomicU16>,
+    /// Says if the cluster is new. The handshakes read it too.
+    profile: Arc<Mutex<Profile>>,
     /// Releases of the other members. A process never changes its release.
     heard: Mutex<BTreeMap<Incarnation, Release>>,
     /// The data directory. The lock is held while the level is raised.
     dir: Mutex<Option<PathBuf>>,
 }
 
-/// Reads the level from its file. A new node has none, and begins at the lowest level of its
-/// release: a higher one would spread, and lock out the nodes of the release before.
-pub(crate) fn read_level(file: &Path) -> Result<u16, String> {
+/// Reads the level from its file. A node of a new cluster has none.
+pub(crate) fn read_level(file: &Path) -> Result<Option<u16>, String> {
     if !disk::exists(file) {
-        return Ok(OLDEST_PROTOCOL);
+        return Ok(None);
     }
     let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
     let Ok(level) = String::from_utf8_lossy(&text).trim().parse() else {
         return Err("it holds no number. Copy it from another node".to_owned());
     };
     let remedy = match level {
-        OLDEST_PROTOCOL..=PROTOCOL => return Ok(level),
+        OLDEST_PROTOCOL..=PROTOCOL => return Ok(Some(level)),
         ..OLDEST_PROTOCOL => "Start the release before, and run `tombolo upgrade finish` first",
         _ => "The upgrade to a newer release was finished, so start that release",
     };
@@ -91,6 +96,7 @@ impl Upgrade {
         Upgrade {
             me: local.id.incarnation(),
             level,
+            profile: Arc::clone(&local.profile),
             heard: Mutex::default(),
             dir: Mutex::default(),
         }
@@ -101,13 +107,28 @@ impl Upgrade {
         self.level.load(Acquire)
     }
 
+    /// Returns true while the cluster has no level yet.
+    pub(crate) fn is_new(&self) -> bool {
+        self.profile.lock().is_new
+    }
+
+    /// Returns the highest level whose features can be used.
+    pub(crate) fn usable_level(&self) -> u16 {
+        if self.is_new() { PROTOCOL } else { self.level() }
+    }
+
     /// Keeps the level in the data directory from now on.
-    pub(crate) fn keep_level_in(&self, dir: PathBuf) -> io::Result<()> {
-        if !disk::exists(&dir.join(FILE)) {
-            keep(&dir, self.level())?;
-        }
+    pub(crate) fn keep_level_in(&self, dir: PathBuf) {
         *self.dir.lock() = Some(dir);
-        Ok(())
+    }
+
+    /// Takes the level of a peer that is about to be linked, unless its cluster is new.
+    pub(in crate::engine) fn meet(&self, links: &Links, level: u16, is_new: bool) {
+        if !is_new && let Err(error) = self.raise(links, level) {
+            // A cluster that stayed new would later raise its level without the operator.
+            self.profile.lock().is_new = false;
+            tracing::error!("{error}");
+        }
     }
 
     /// Returns the release of a member, if this node has heard of it.
@@ -148,7 +169,9 @@ impl Upgrade {
         if told.level > PROTOCOL {
             // The next handshake is refused, and tells both sides what to do.
             link.closed.cancel();
-        } else if let Err(error) = self.raise(links, told.level) {
+        } else if told.level > self.level()
+            && let Err(error) = self.raise(links, told.level)
+        {
             tracing::error!("{error}");
         }
     }
@@ -168,10 +191,15 @@ impl Upgrade {
         self.raise(links, level).map(|()| level)
     }
 
-    /// Raises the level: first on disk, then here, then on the peers.
-    fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
+    /// Raises the level, or gives a new cluster its first: on disk, here, and then on the peers.
+    pub(crate) fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
+        let is_done = || level <= self.level() && !self.is_new();
+        // A disk that hangs keeps the lock.
+        if is_done() {
+            return Ok(());
+        }
         let dir = self.dir.lock();
-        if level <= self.level() {
+        if is_done() {
             return Ok(());
         }
         assert!(level <= PROTOCOL, "the level is raised only to one that this release speaks");
@@ -185,7 +213,9 @@ impl Upgrade {
             })?;
         }
         self.level.store(level, Publish);
-        tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
+        if !std::mem::take(&mut self.profile.lock().is_new) {
+            tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
+        }
         links.mesh().links().iter().for_each(|link| self.tell_releases(link));
         Ok(())
     }

@@ -18,6 +18,7 @@ fn clock() -> Millis {
 fn local(name: &str) -> Local {
     Local {
         level: Arc::new(hello::PROTOCOL.into()),
+        profile: Default::default(),
         id: NodeId { name: name.to_owned(), started: 7 },
         clusters: vec!["prod".to_owned()],
         address: format!("{name}.example:7381"),

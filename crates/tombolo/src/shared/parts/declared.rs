@@ -6,13 +6,14 @@ use crate::callback::resolve::Functions;
 use crate::shared::fragment::rules;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use tombolo_core::Declaration;
+use tombolo_core::{Declaration, Epochs};
 use tombolo_data::Rules;
 use tombolo_store::Reader;
 
 /// The settings that an alteration changes. Readers take no lock.
 pub(in crate::shared) struct Declared {
     declaration: ArcSwap<Declaration>,
+    epochs: ArcSwap<Epochs>,
     rules: ArcSwap<Rules>,
     judge: ArcSwap<Judge>,
     judging: Judging,
@@ -23,10 +24,12 @@ impl Declared {
     pub(in crate::shared) fn new(
         name: &str,
         declaration: &Declaration,
+        epochs: &Epochs,
         functions: &Arc<Functions>,
         records: &Reader,
     ) -> Declared {
         Declared {
+            epochs: ArcSwap::from_pointee(epochs.clone()),
             declaration: ArcSwap::from_pointee(declaration.clone()),
             rules: ArcSwap::from_pointee(rules(declaration)),
             judge: ArcSwap::new(connect(name, declaration, functions, records)),
@@ -39,6 +42,7 @@ impl Declared {
         &self,
         name: &str,
         declaration: &Declaration,
+        epochs: Epochs,
         functions: &Arc<Functions>,
         records: &Reader,
     ) {
@@ -48,6 +52,8 @@ impl Declared {
         debug_assert_eq!(before.kind, declaration.kind, "no alteration changes the kind");
         debug_assert_eq!(before.is_strict(), declaration.is_strict(), "a table keeps its back end");
         self.judge.store(connect(name, declaration, functions, records));
+        // Last, so that a reader of the new epochs finds the new declaration.
+        self.epochs.store(Arc::new(epochs));
     }
 
     /// Sets the offset of the table's time. The caller holds the table's lock.
@@ -58,6 +64,10 @@ impl Declared {
 
     pub(in crate::shared) fn declaration(&self) -> Arc<Declaration> {
         self.declaration.load_full()
+    }
+
+    pub(in crate::shared) fn epochs(&self) -> Arc<Epochs> {
+        self.epochs.load_full()
     }
 
     #[inline]

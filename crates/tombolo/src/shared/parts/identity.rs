@@ -1,15 +1,23 @@
-//! The facts of a fragment that never change.
+//! The names of a fragment, and the facts about it that never change.
 
 use crate::model::receipt::Receipt;
 use crate::shared::fragment::Fragments;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tombolo_core::{Incarnation, Kind, NewTable, TableId, full_name};
 use tombolo_store::Reader;
+
+/// End of the name of a table while a strict one has its own. Clients cannot create such a name.
+const SHADOWED: &str = "~shadowed";
 
 /// The names of one fragment of a table, on one process.
 pub(in crate::shared) struct Identity {
     me: Incarnation,
     id: TableId,
-    name: String,
+    /// The id by which other nodes know the fragment. Only that of a strict table can differ.
+    common_id: TableId,
+    /// The declared name, followed by [`SHADOWED`].
+    names: String,
+    is_shadowed: AtomicBool,
     /// Number of times that a table of this name was dropped before.
     generation: u32,
     fragment: u16,
@@ -25,7 +33,17 @@ impl Identity {
         assert!(fragment < declaration.fragments, "the declaration counts all fragments");
         let kind = declaration.kind;
         let spread_over = if kind == Kind::Bag { 1 } else { declaration.fragments };
-        Identity { me, id, name: name.to_owned(), generation, fragment, kind, spread_over }
+        Identity {
+            me,
+            id,
+            common_id: TableId::of_fragment(name, generation, fragment),
+            names: format!("{name}{SHADOWED}"),
+            is_shadowed: false.into(),
+            generation,
+            fragment,
+            kind,
+            spread_over,
+        }
     }
 
     #[inline]
@@ -40,7 +58,21 @@ impl Identity {
 
     #[inline]
     pub(in crate::shared) fn name(&self) -> &str {
-        &self.name
+        if self.is_shadowed.load(Relaxed) { &self.names } else { self.declared_name() }
+    }
+
+    #[inline]
+    pub(in crate::shared) fn declared_name(&self) -> &str {
+        &self.names[..self.names.len() - SHADOWED.len()]
+    }
+
+    pub(in crate::shared) fn set_shadowed(&self, is_shadowed: bool) {
+        self.is_shadowed.store(is_shadowed, Relaxed);
+    }
+
+    #[inline]
+    pub(in crate::shared) fn common_id(&self) -> TableId {
+        self.common_id
     }
 
     pub(in crate::shared) fn generation(&self) -> u32 {
@@ -58,7 +90,7 @@ impl Identity {
     }
 
     pub(in crate::shared) fn full_name(&self) -> String {
-        full_name(&self.name, self.generation, self.fragment)
+        full_name(self.declared_name(), self.generation, self.fragment)
     }
 
     #[inline]

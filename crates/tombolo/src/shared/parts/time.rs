@@ -9,9 +9,6 @@ pub(in crate::shared) struct Time {
     is_logged: bool,
     /// The time of the last entry.
     logged: AtomicU64,
-    /// The time by the steady clock at which that has changed.
-    #[cfg(feature = "strict")]
-    changed: AtomicU64,
     /// Number of times that the records began to be replaced by those of a snapshot.
     reloads: AtomicU64,
 }
@@ -40,24 +37,13 @@ impl Time {
 #[cfg(feature = "strict")]
 mod log {
     use super::*;
-    use crate::clock::{now, steady};
     use std::sync::atomic::Ordering::Release;
 
     impl Time {
         /// Sets the time of the log. The caller holds the table's lock.
         pub(in crate::shared) fn set(&self, time: Millis) {
             assert!(self.is_logged, "only a strict table has a log");
-            if self.logged.swap(time.0, Release) != time.0 {
-                self.changed.store(steady().0, Release);
-            }
-        }
-
-        /// Returns the time for the next entry. If a clock has set the log's time ahead, that goes
-        /// on at half speed until the cluster time has caught up, so that leases still end.
-        pub(in crate::shared) fn next(&self) -> Millis {
-            let passed = steady().since(Millis(self.changed.load(Acquire)));
-            let logged = self.logged().expect("only a strict table has a log");
-            if logged == Millis(0) { now() } else { now().max(logged.plus(passed / 2)) }
+            self.logged.store(time.0, Release);
         }
 
         pub(in crate::shared) fn note_reload(&self) {

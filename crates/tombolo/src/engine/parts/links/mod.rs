@@ -24,7 +24,14 @@ const KEPT_TABLES: usize = 32;
 /// control lane may still work: a firewall may have dropped the state of one connection only.
 const STALL: Duration = Duration::from_secs(10);
 
-type Receive = dyn Fn(&Link, &[u8]) -> bool + Send + Sync;
+/// The strict tables of a node, as its links see them.
+pub(crate) trait StrictEnd: Send + Sync {
+    /// Queues the first messages of a new link.
+    fn greet(&self, link: &Link);
+
+    /// Takes in a message. Returns false if it is malformed.
+    fn receive(&self, link: &Link, message: &[u8]) -> bool;
+}
 
 /// Every link that is up.
 pub(crate) struct Links {
@@ -39,8 +46,7 @@ pub(crate) struct Links {
     applied: Latencies,
     /// The tables of linked peers that cannot be created here, by peer.
     refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
-    /// The receiver of the messages about strict tables. It returns false for a malformed one.
-    strict: OnceLock<Box<Receive>>,
+    strict: OnceLock<Box<dyn StrictEnd>>,
 }
 
 impl Links {
@@ -75,13 +81,17 @@ impl Links {
     }
 
     /// Sets the receiver of the messages about strict tables.
-    pub(crate) fn set_strict(&self, receive: Box<Receive>) {
-        assert!(self.strict.set(receive).is_ok(), "a node starts once");
+    pub(crate) fn set_strict(&self, strict: Box<dyn StrictEnd>) {
+        assert!(self.strict.set(strict).is_ok(), "a node starts once");
+    }
+
+    pub(in crate::engine) fn greet_strict(&self, link: &Link) {
+        self.strict.get().inspect(|strict| strict.greet(link));
     }
 
     /// Passes on a message about strict tables. Returns false if it is malformed.
     pub(in crate::engine) fn receive_strict(&self, link: &Link, message: &[u8]) -> bool {
-        self.strict.get().is_none_or(|receive| receive(link, message))
+        self.strict.get().is_none_or(|strict| strict.receive(link, message))
     }
 
     pub(crate) fn applied(&self) -> &Latencies {

@@ -11,9 +11,11 @@ use crate::engine::parts::links::Links;
 use crate::engine::parts::tables::Tables;
 use crate::mesh::handshake::Local;
 use crate::mesh::link::Link;
+use crate::mesh::profile::Profile;
 use crate::swim::{Swim, Token};
 use down_history::DownHistory;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -32,6 +34,17 @@ pub(crate) struct Expected {
     pub(crate) named: usize,
 }
 
+/// The knowledge of its cluster with which a process starts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Past {
+    /// The operator has said that there is no cluster yet.
+    None,
+    /// The data directory is empty, and may have been lost.
+    Lost,
+    /// The node may have missed changes since its last snapshots, or keeps none.
+    Outdated,
+}
+
 /// The membership protocol, and what this node concludes about the other members.
 pub(crate) struct Membership {
     swim: Mutex<Swim>,
@@ -39,8 +52,11 @@ pub(crate) struct Membership {
     /// History of the nodes that went down, with the reasons.
     down_history: DownHistory,
     expected: Expected,
-    /// See [`Admin::is_blank`](crate::Admin::is_blank).
-    is_blank: AtomicBool,
+    past: Past,
+    /// True until this node has met enough of its cluster to know all tables.
+    is_unsure: AtomicBool,
+    /// The profiles of this node and of the members that it has been linked with, by name.
+    profiles: Mutex<BTreeMap<String, Profile>>,
     /// True if this node had no majority when the program last asked.
     was_cut_off: AtomicBool,
     /// The time at which the program last asked how old the data is.
@@ -48,12 +64,11 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    /// `is_blank` is true if the node starts with an empty data directory.
     pub(in crate::engine) fn new(
         local: &Local,
         links: &Links,
         expected: Expected,
-        is_blank: bool,
+        past: Past,
     ) -> (Membership, Timers) {
         assert!(
             (1..=expected.least).contains(&expected.named),
@@ -66,7 +81,9 @@ impl Membership {
             swim_timers,
             down_history: DownHistory::default(),
             expected,
-            is_blank: AtomicBool::new(is_blank && expected.least > 1),
+            past,
+            is_unsure: AtomicBool::new(past != Past::None),
+            profiles: Mutex::new([(local.id.name.clone(), local.profile.lock().clone())].into()),
             was_cut_off: AtomicBool::new(false),
             freshness_read: AtomicU64::new(0),
         };
@@ -91,14 +108,43 @@ impl Membership {
         }
     }
 
-    /// Returns true while the node is blank. That ends once it is synced with a majority.
-    pub(crate) fn check_blank(&self, driver: &Driver, links: &Links) -> bool {
-        let has_majority = || 2 * (1 + links.mesh().links().len()) > self.expected.least;
-        if self.is_blank.load(Relaxed) && has_majority() {
-            let views = driver.lock().table_views();
-            self.is_blank.fetch_and(views.iter().any(|view| !view.missing.is_empty()), Relaxed);
+    pub(in crate::engine) fn set_profile(&self, name: &str, profile: Option<Profile>) {
+        let mut profiles = self.profiles.lock();
+        profiles.remove(name);
+        profiles.extend(profile.map(|profile| (name.to_owned(), profile)));
+    }
+
+    #[cfg(feature = "strict")]
+    pub(crate) fn zones(&self) -> BTreeMap<String, String> {
+        let profiles = self.profiles.lock();
+        profiles.iter().filter_map(|(name, it)| Some((name.clone(), it.zone.clone()?))).collect()
+    }
+
+    /// Returns true if the last profile of a member lacks a number.
+    #[cfg(feature = "strict")]
+    pub(crate) fn may_give_away(&self, name: &str, number: u8) -> bool {
+        self.profiles.lock().get(name).is_some_and(|it| !it.strict_numbers.contains(&number))
+    }
+
+    /// Returns true while the cluster may have tables that this node has not heard of. That ends
+    /// once it is synced with a majority, or with all nodes that run unless its disk may be lost.
+    pub(crate) fn check_unsure(&self, driver: &Driver, links: &Links) -> bool {
+        if !self.is_unsure.load(Relaxed) {
+            return false;
         }
-        self.is_blank.load(Relaxed)
+        let node = driver.lock();
+        let all = self.expected.least.max(1 + node.members().awaited().len());
+        let has_majority = 2 * (1 + links.mesh().links().len()) > all;
+        let has_all = self.past == Past::Outdated && !node.may_miss_nodes();
+        let is_unsure = !has_majority && !has_all
+            || node.table_views().iter().any(|view| !view.missing.is_empty());
+        self.is_unsure.store(is_unsure, Relaxed);
+        is_unsure
+    }
+
+    /// Makes [`Membership::absent_majority`] count only peers that are synced.
+    pub(crate) fn note_cut_off(&self) {
+        self.was_cut_off.store(true, Relaxed);
     }
 
     /// Returns the absent ones among the sorted `members`, if the rest are no majority. See

@@ -63,6 +63,11 @@ impl Tables {
         self.registry.by_name.pin().get(name).map(Arc::clone)
     }
 
+    /// Returns the first fragments of all tables that have a name.
+    pub(crate) fn all_named(&self) -> Vec<Arc<SharedTable>> {
+        self.registry.by_name.pin().values().map(Arc::clone).collect()
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<SharedTable>> {
         self.registry.by_id.pin().values().map(Arc::clone).collect()
     }
@@ -117,7 +122,7 @@ impl Tables {
         std::mem::take(&mut self.to_save.lock())
     }
 
-    pub(in crate::engine) fn note_dropped(&self) {
+    pub(crate) fn note_dropped(&self) {
         self.syncs.lock().retain(|id, _| self.get(*id).is_some());
         self.dropped.notify_one();
     }

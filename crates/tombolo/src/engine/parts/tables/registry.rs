@@ -3,6 +3,7 @@
 use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +17,8 @@ pub(crate) struct Registry {
     pub(super) by_id: HashMap<TableId, Arc<SharedTable>>,
     /// The first fragment of each table.
     pub(super) by_name: HashMap<String, Arc<SharedTable>>,
+    /// The names that belong to strict tables. Other tables of these names are shadowed.
+    taken: Mutex<BTreeSet<String>>,
     /// Cancelled once there has been a strict table.
     pub(super) has_strict: CancellationToken,
     /// Notified when a strict table is created.
@@ -35,11 +38,10 @@ pub(crate) struct Host {
     pub(crate) common: Common,
 }
 
-impl Tables for Host {
-    type Store = ConcurrentStore;
-
-    fn create(&mut self, new: NewTable<'_>) {
-        let NewTable { id, fragment, declaration, epochs, .. } = new;
+impl Host {
+    /// Creates a table that has no name yet.
+    fn add(&self, new: NewTable<'_>) -> Arc<SharedTable> {
+        let NewTable { id, declaration, epochs, .. } = new;
         let order = match declaration.kind {
             Kind::Set => Order::Hashed,
             // A bag reads the objects of one key as a range, so they must be adjacent.
@@ -48,23 +50,107 @@ impl Tables for Host {
         let (store, records) = Records::open(order, self.scan_seed);
         let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
         let shared = SharedTable::new(new, table, records, self.common.clone());
-        self.registry.by_id.pin().insert(id, Arc::clone(&shared));
-        if fragment == 0 {
-            self.registry.by_name.pin().insert(shared.name().to_owned(), shared);
+        let before = self.registry.by_id.pin().insert(id, Arc::clone(&shared)).is_some();
+        assert!(!before, "each table has an id of its own");
+        shared
+    }
+
+    /// Lets a table be found by its name.
+    fn name(&self, table: &Arc<SharedTable>) {
+        if table.fragment() == 0 {
+            self.registry.by_name.pin().insert(table.name().to_owned(), Arc::clone(table));
         }
-        if declaration.is_strict() {
+        if table.is_strict() {
             self.registry.has_strict.cancel();
             self.registry.made_strict.notify_one();
         }
     }
 
-    fn remove(&mut self, id: TableId) {
+    fn is_named(&self, table: &Arc<SharedTable>) -> bool {
+        self.registry.by_name.pin().get(table.name()).is_some_and(|it| Arc::ptr_eq(it, table))
+    }
+
+    fn withdraw(&self, id: TableId) {
         let Some(table) = self.registry.by_id.pin().remove(&id).map(Arc::clone) else { return };
-        if table.fragment() == 0 {
+        if self.is_named(&table) {
             self.registry.by_name.pin().remove(table.name());
         }
         table.withdraw();
         self.registry.dropped.lock().push(table);
+    }
+}
+
+#[cfg(feature = "strict")]
+impl Host {
+    /// Finds or creates a table of the log, and gives it a declaration. A new one has no name until
+    /// [`Host::name_logged`].
+    pub(crate) fn open_logged(&self, new: NewTable<'_>) -> Arc<SharedTable> {
+        let found = |id: &TableId| self.registry.by_id.pin().get(id).map(Arc::clone);
+        // The id of a table from level 15 may be that of another table here.
+        let ids = [new.id, TableId(!new.id.0)];
+        let table = ids.iter().filter_map(found).find(|it| it.is_strict()).unwrap_or_else(|| {
+            self.add(NewTable { id: ids[usize::from(self.is_taken(new.id))], ..new })
+        });
+        table.adopt(new.declaration, new.epochs.clone());
+        if !table.is_writable() {
+            table.peek(Table::open);
+            table.open();
+        }
+        table
+    }
+
+    /// Withdraws the strict tables that are not among `kept`. Returns the names that they had.
+    pub(crate) fn keep_logged(&self, kept: &[&Arc<SharedTable>]) -> Vec<String> {
+        let kept: BTreeSet<TableId> = kept.iter().map(|table| table.id()).collect();
+        let all: Vec<_> = self.registry.by_id.pin().values().map(Arc::clone).collect();
+        let mut names = Vec::new();
+        for table in all.iter().filter(|it| it.is_strict() && !kept.contains(&it.id())) {
+            names.extend(self.is_named(table).then(|| table.name().to_owned()));
+            self.withdraw(table.id());
+        }
+        names
+    }
+
+    /// Gives strict tables their names. Call [`Host::shadow`] afterwards.
+    pub(crate) fn name_logged(&self, tables: &[&Arc<SharedTable>]) {
+        tables.iter().filter(|table| !self.is_named(table)).for_each(|table| self.name(table));
+    }
+
+    /// Shadows the tables that merge and have one of `names`, and no others.
+    pub(crate) fn shadow(&self, names: BTreeSet<String>) {
+        for table in self.registry.by_id.pin().values().filter(|table| !table.is_strict()) {
+            let is_shadowed = names.contains(table.declared_name());
+            if is_shadowed == (table.name() != table.declared_name()) {
+                continue;
+            }
+            if self.is_named(table) {
+                self.registry.by_name.pin().remove(table.name());
+            }
+            if is_shadowed && table.is_writable() {
+                tracing::warn!(table = table.name(), "a table gives way to the strict table");
+            }
+            table.set_shadowed(is_shadowed);
+            self.name(table);
+        }
+        *self.registry.taken.lock() = names;
+    }
+}
+
+impl Tables for Host {
+    type Store = ConcurrentStore;
+
+    fn create(&mut self, new: NewTable<'_>) {
+        let table = self.add(new);
+        table.set_shadowed(!table.is_strict() && self.registry.taken.lock().contains(new.name));
+        self.name(&table);
+    }
+
+    fn remove(&mut self, id: TableId) {
+        self.withdraw(id);
+    }
+
+    fn is_taken(&self, id: TableId) -> bool {
+        self.registry.by_id.pin().contains_key(&id)
     }
 
     fn take_stirred(&mut self) -> Vec<TableId> {

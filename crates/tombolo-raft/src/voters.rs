@@ -1,0 +1,210 @@
+//! The choice of the voters: a pure function from the members to the set that should vote.
+
+use crate::types::Seat;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Largest number of voters. Up to eight nodes, every majority of the nodes then has a majority of
+/// the voters.
+const MOST: usize = 7;
+
+/// The worth of a member as a voter, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Fitness {
+    /// Fit for so long that it may take the place of a fit voter.
+    Steady,
+    /// Linked, with a disk that works and a log that has caught up.
+    Fit,
+    /// Absent for so short a time that it is not replaced yet.
+    Missed,
+    /// Absent, leaving, or unable to vote. It keeps its vote while it has no successor.
+    Unfit,
+    /// Given up by an operator. It loses its vote also without a successor.
+    Dismissed,
+}
+
+/// A member of the group, as its leader knows it.
+#[derive(Clone, Debug)]
+pub(crate) struct Member {
+    pub(crate) votes: bool,
+    pub(crate) fitness: Fitness,
+    /// `site` or `site/zone`. A member without one shares its zone with no other.
+    pub(crate) zone: Option<String>,
+}
+
+pub(crate) type Members = BTreeMap<Seat, Member>;
+
+/// Returns the number of voters for so many nodes. An even number survives no more failures than
+/// the odd one below. Two nodes vote both, so that each write is on two disks.
+pub(crate) fn size_for(nodes: usize) -> usize {
+    if nodes <= 2 { nodes } else { (nodes.min(MOST) - 1) | 1 }
+}
+
+/// Returns the voters that the group should have. They are the present ones if the fit members
+/// would be no majority of the others. `is_whole` is true if no member of the cluster is absent.
+pub(crate) fn wanted(members: &Members, is_whole: bool) -> BTreeSet<Seat> {
+    let voters: BTreeSet<Seat> = members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
+    let is_fit = |seat: &&Seat| members[seat].fitness <= Fitness::Fit;
+    let staying = voters.iter().filter(|seat| members[seat].fitness < Fitness::Dismissed);
+    let largest = size_for(staying.count().max(members.keys().filter(is_fit).count()));
+    let is_whole = is_whole && voters.iter().all(|seat| is_fit(&seat));
+    let of_size = |size| {
+        let is_sound = voters.iter().all(|seat| members[seat].fitness <= Fitness::Missed);
+        let has_vacancy = size != voters.len() || !is_sound;
+        choose(members, size, if has_vacancy { Fitness::Fit } else { Fitness::Steady })
+    };
+    // Fewer voters can be spread better. But absence alone never lowers their number.
+    let least = if is_whole { 3 } else { voters.len().max(3) };
+    let mut choices = (least..=largest).rev().step_by(2).map(of_size);
+    let is_spread = |seats: &BTreeSet<Seat>| {
+        let zones: Vec<_> = seats.iter().map(|seat| members[seat].zone.as_deref()).collect();
+        vital_zone(&zones).is_none()
+    };
+    let wanted = choices.find(is_spread).unwrap_or_else(|| of_size(largest));
+    if 2 * wanted.iter().filter(is_fit).count() > wanted.len() { wanted } else { voters }
+}
+
+/// Picks `size` members, each from the site and the zone that have the fewest so far. A learner
+/// must have the fitness `needed`.
+fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<Seat> {
+    let mut chosen = BTreeSet::new();
+    for _ in 0..size {
+        let beside = |member: &Member, part: fn(&str) -> &str| {
+            let own = member.zone.as_deref().map(part);
+            let others = chosen.iter().map(|seat| members[seat].zone.as_deref().map(part));
+            others.filter(|other| other.is_some() && *other == own).count()
+        };
+        let may_vote = |member: &Member| {
+            member.fitness <= needed || member.votes && member.fitness < Fitness::Dismissed
+        };
+        let open = members.iter().filter(|(seat, it)| may_vote(it) && !chosen.contains(*seat));
+        let best = open.min_by_key(|(_, it)| {
+            let is_unfit = it.fitness == Fitness::Unfit;
+            (is_unfit, beside(it, site), beside(it, |zone| zone), !it.votes, it.fitness)
+        });
+        let best = best.map(|(seat, _)| *seat);
+        chosen.extend(best);
+    }
+    chosen
+}
+
+fn site(zone: &str) -> &str {
+    zone.split_once('/').map_or(zone, |(site, _)| site)
+}
+
+/// Returns a site or a zone without which the other voters would be no majority, given the zone of
+/// each voter. Sites count only if there are three: of two, one is always vital.
+pub(crate) fn vital_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
+    let named: Vec<&str> = zones.iter().flatten().copied().collect();
+    let sites: Vec<&str> = named.iter().map(|zone| site(zone)).collect();
+    let vital = |all: &[&'z str]| {
+        let count = |one: &str| all.iter().filter(|other| **other == one).count();
+        all.iter().copied().find(|one| 2 * count(one) >= zones.len())
+    };
+    let has_three_sites = sites.iter().collect::<BTreeSet<_>>().len() >= 3;
+    vital(&named).or_else(|| vital(&sites).filter(|_| has_three_sites))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Fitness::*;
+    use super::*;
+
+    /// Members from words such as `V`, `l:a` and `U:eu/a`. Capitals vote. `v` is steady, `l` fit,
+    /// `m` missed, `u` unfit and `d` dismissed.
+    fn members(words: &str) -> Members {
+        let member = |word: &str| {
+            let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));
+            let at = "vlmud".find(&letter.to_lowercase()).unwrap();
+            let fitness = [Steady, Fit, Missed, Unfit, Dismissed][at];
+            Member { votes: letter != letter.to_lowercase(), fitness, zone: zone.map(Into::into) }
+        };
+        (1..).zip(words.split(' ').map(member)).collect()
+    }
+
+    fn after(words: &str) -> Vec<Seat> {
+        wanted(&members(words), true).into_iter().collect()
+    }
+
+    /// Makes the changes until there is none, and returns the zones of the voters.
+    fn settled(mut members: Members) -> Vec<Option<String>> {
+        for _ in 0..3 {
+            let voters = wanted(&members, true);
+            if members.iter().all(|(seat, it)| it.votes == voters.contains(seat)) {
+                return voters.iter().map(|seat| members[seat].zone.clone()).collect();
+            }
+            members.iter_mut().for_each(|(seat, it)| it.votes = voters.contains(seat));
+        }
+        panic!("the voters keep changing: {members:?}");
+    }
+
+    #[test]
+    fn a_learner_replaces_a_voter_before_the_set_grows() {
+        assert_eq!(after("V V V l"), [1, 2, 3]);
+        assert_eq!(after("V V M l l"), [1, 2, 3]);
+        assert_eq!(after("V V U l l"), [1, 2, 4]);
+        assert_eq!(after("V V V l l"), [1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn only_an_operator_lowers_the_number_of_voters() {
+        assert_eq!(after("V V V U U"), [1, 2, 3, 4, 5]);
+        assert_eq!(after("V V V U D"), [1, 2, 3]);
+        assert_eq!(after("V:a V:a U:b V:b V:c v:a"), [1, 2, 4, 5, 6]);
+        assert_eq!(after("V V D"), [1, 2]);
+        assert_eq!(after("V D"), [1]);
+        assert_eq!(after("V U D"), [1, 2, 3], "the fit one would be no majority");
+    }
+
+    #[test]
+    fn only_a_steady_learner_takes_the_place_of_a_fit_voter() {
+        assert_eq!(after("V:a V:a V:b l:c"), [1, 2, 3]);
+        assert_eq!(after("V:a V:a V:b v:c"), [1, 3, 4]);
+    }
+
+    #[test]
+    fn every_change_keeps_a_fit_majority_and_the_number_of_voters() {
+        let letters = ["V", "L", "M", "U", "D", "v", "l", "u"];
+        for count in 1..=5 {
+            for mut number in 0..letters.len().pow(count) {
+                let words = (0..count as usize).map(|at| {
+                    let letter = letters[number % letters.len()];
+                    number /= letters.len();
+                    format!("{letter}:{}", ["a", "a", "b", "a", "c"][at])
+                });
+                let words = words.collect::<Vec<_>>().join(" ");
+                let members = members(&words);
+                let wanted = wanted(&members, false);
+                if members.iter().all(|(seat, it)| it.votes == wanted.contains(seat)) {
+                    continue;
+                }
+                let chosen = || wanted.iter().map(|seat| &members[seat]);
+                let staying = members.values().filter(|it| it.votes && it.fitness != Dismissed);
+                assert!(wanted.len() >= size_for(staying.count()), "{words}");
+                assert!(2 * chosen().filter(|it| it.fitness <= Fit).count() > wanted.len());
+                assert!(chosen().all(|it| it.fitness <= Fit || it.votes), "{words}");
+                assert!(chosen().all(|it| it.fitness != Dismissed), "{words}");
+            }
+        }
+    }
+
+    #[test]
+    fn with_three_zones_the_loss_of_any_one_leaves_a_majority() {
+        let layouts = [["a", "b", "c"], ["eu/a", "eu/b", "eu/c"], ["eu/a", "eu/b", "us/a"]];
+        for (names, sizes) in layouts.iter().flat_map(|it| (0..125).map(move |sizes| (it, sizes))) {
+            let sizes = [sizes % 5, sizes / 5 % 5, sizes / 25];
+            let zones = names.iter().zip(sizes).flat_map(|(name, more)| vec![name; more + 1]);
+            let words: Vec<_> = zones.map(|zone| format!("v:{zone}")).collect();
+            let voters = settled(members(&words.join(" ").replacen('v', "V", 3)));
+            for name in names {
+                let lost = voters.iter().filter(|zone| zone.as_deref() == Some(name)).count();
+                assert!(2 * lost < voters.len(), "{words:?} gives {voters:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn with_three_sites_the_loss_of_any_one_leaves_a_majority() {
+        let voters = settled(members("V:eu/a V:eu/b V:eu/c v:us/a v:asia/a"));
+        assert_eq!(voters.iter().flatten().filter(|zone| zone.starts_with("eu")).count(), 1);
+    }
+}

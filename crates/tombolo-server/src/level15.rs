@@ -1,0 +1,37 @@
+//! Strict tables at level 15 of the protocol, whose log has neither their names nor their numbers.
+
+use tombolo::raw::RawTable;
+use tombolo::{Node, WriteError};
+
+use crate::databases::table_name;
+use crate::declare::PATIENCE;
+use crate::operate::OperationError;
+
+/// Refuses to give a strict table a number that a member would not hear of.
+pub(crate) fn check_number(
+    node: &Node,
+    table: &RawTable,
+    number: u8,
+) -> Result<(), OperationError> {
+    let is_new = table.is_strict() && table_name(node, number) != table.name();
+    let Some(away) = is_new.then(|| node.status().unavailable.pop()).flatten() else {
+        return Ok(());
+    };
+    Err(declared_only(&format!(
+        "{away} is away, and would give its clients another table as database {number}; start it, \
+         or run `tombolo forget {away}`"
+    )))
+}
+
+/// Ends the creation of a table. A strict one is on the disks of a majority afterwards.
+pub(crate) async fn confirm_creation(table: &RawTable) -> Result<(), OperationError> {
+    table.barrier(PATIENCE).await.map_err(|error| match error {
+        WriteError::NoMajority(why) => declared_only(&why),
+        other => OperationError::of_request(other, PATIENCE),
+    })
+}
+
+fn declared_only(why: &str) -> OperationError {
+    let text = format!("the table is declared, but cannot be used yet: {why}");
+    OperationError::Leader(WriteError::NoMajority(text), PATIENCE)
+}

@@ -1,0 +1,137 @@
+//! The creation of strict tables, and their database numbers.
+
+use tombolo::admin::Reservation;
+use tombolo::raw::RawTable;
+use tombolo::{Declaration, Node, WriteError};
+use tombolo_redis::DATABASES;
+
+use crate::databases::{NUMBERS, recorded, table_name, usual_name, usual_number};
+use crate::declare::{PATIENCE, declare};
+use crate::operate::{OperationError, check_not_strict};
+
+/// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
+/// `db7` gets its number by itself.
+pub(crate) async fn create(
+    node: &Node,
+    name: &str,
+    declaration: &Declaration,
+    number: Option<u8>,
+) -> Result<(), OperationError> {
+    let admin = node.admin();
+    let usual = usual_number(name).filter(|usual| table_name(node, *usual) == name);
+    if let Some(usual) = usual.filter(|usual| number.is_some_and(|number| number != *usual)) {
+        let text =
+            format!("the table {name} is database {usual}; give it another name, or no INDEX");
+        return Err(OperationError::Bad(text));
+    }
+    let Some(number) = number.or(usual) else {
+        return Ok(admin.create_strict(name, declaration, None).await?);
+    };
+    let has_it = admin.strict_table_of(number).as_deref() == Some(name);
+    if let Some(table) =
+        node.raw_table(name).filter(|it| has_it && it.declaration() == *declaration)
+    {
+        match table.barrier(PATIENCE).await {
+            Err(WriteError::Withdrawn) => {}
+            passed => return passed.map_err(|error| OperationError::of_request(error, PATIENCE)),
+        }
+    }
+    let reserved = reserve_unless_kept(node, number, name).await?;
+    Ok(admin.create_strict(name, declaration, Some((number, reserved))).await?)
+}
+
+/// Makes sure that no node gives a number to another table than `name`.
+pub(crate) async fn reserve(
+    node: &Node,
+    number: u8,
+    name: &str,
+) -> Result<Reservation, OperationError> {
+    check_free(node, number, name)?;
+    let reservation = node.admin().reserve(number).await?;
+    // Only now has this node heard of all that the others have done with the number.
+    check_free(node, number, name).map(|()| reservation)
+}
+
+async fn reserve_unless_kept(
+    node: &Node,
+    number: u8,
+    name: &str,
+) -> Result<Option<Reservation>, OperationError> {
+    if node.admin().is_kept_strict(number) {
+        return check_free(node, number, name).map(|()| None);
+    }
+    reserve(node, number, name).await.map(Some)
+}
+
+/// Has the log take a number that a strict table has by its name, by a restore, or from level 15.
+pub(crate) async fn log_number(
+    node: &Node,
+    table: &RawTable,
+    number: u8,
+) -> Result<(), OperationError> {
+    let reserved = reserve_unless_kept(node, number, table.name()).await?;
+    Ok(node.admin().give_number(table, (number, reserved)).await?)
+}
+
+/// Refuses to create a table that merges under a name such as `db7`, if that number may be strict.
+/// `is_fixed` says if the settings keep a number for strict tables.
+pub(crate) fn check_name(
+    node: &Node,
+    name: &str,
+    is_fixed: impl Fn(u8) -> bool,
+) -> Result<(), OperationError> {
+    let is_new = |number: &u8| node.raw_table(&table_name(node, *number)).is_none();
+    let Some(number) = usual_number(name).filter(is_new) else { return Ok(()) };
+    if is_fixed(number) {
+        let text = format!("the settings make database {number} strict; choose another name");
+        return Err(OperationError::Conflict(text));
+    }
+    check_not_strict(node, number)
+}
+
+/// Refuses a number whose clients use another table than `name`.
+pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), OperationError> {
+    let owner = table_name(node, number);
+    if owner == name || owner == usual_name(number) && node.raw_table(&owner).is_none() {
+        return Ok(());
+    }
+    Err(OperationError::Conflict(format!(
+        "database {number} is the table {owner}: choose another number, or run `tombolo drop \
+         {owner}` if nobody needs its keys"
+    )))
+}
+
+/// Logs the numbers that strict tables have, and removes the records that the log overrules.
+pub(crate) async fn reconcile(node: &Node) {
+    let admin = node.admin();
+    // Any node could do it, and one is enough.
+    let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());
+    for number in (0..DATABASES).filter(|_| admin.logs_numbers()) {
+        let name = table_name(node, number);
+        let Some(table) = node.raw_table(&name).filter(|table| table.is_strict()) else { continue };
+        // After an error the next call tries again.
+        if admin.strict_table_of(number).is_none() && leads() {
+            let _ = log_number(node, &table, number).await;
+        } else if recorded(node, number).is_some_and(|other| other != name) && leads() {
+            let _ = node.raw_table(NUMBERS).map(|it| it.remove(number.to_string().as_bytes()));
+        }
+    }
+}
+
+/// Copies the numbers of the strict tables to the table of numbers, so that a backup has them.
+pub(crate) async fn record_numbers(node: &Node) -> Result<(), OperationError> {
+    for number in 0..DATABASES {
+        // A node that is cut off may show a number that has been given again since.
+        if let Some(table) = node.admin().strict_table_of(number).and_then(|it| node.raw_table(&it))
+        {
+            table.barrier(PATIENCE).await.map_err(|it| OperationError::of_request(it, PATIENCE))?;
+        }
+        let logged = node.admin().strict_table_of(number);
+        let present = recorded(node, number).unwrap_or_else(|| usual_name(number));
+        let Some(name) = logged.filter(|name| *name != present) else { continue };
+        let numbers = declare(node, NUMBERS, Declaration::default(), PATIENCE).await?;
+        numbers.accept_writes_when_full();
+        numbers.insert(number.to_string().as_bytes(), name.as_bytes(), None)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,204 @@
+//! Strict tables and their numbers, as they are created and dropped in splits and across restarts.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{until, web};
+
+const LOCKS: &str = "tombolo create locks consistency strict index 7";
+
+/// Three voters, with a lock in the strict database 7.
+fn locked() -> Fleet {
+    let fleet = Fleet::new("n1 n2 n3");
+    fleet["n1"].connect().ask(LOCKS, "+OK|");
+    fleet.database("n2", 7).ask("set lock ada nx", "+OK|");
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet
+}
+
+fn has_table(fleet: &Fleet, node: &str, table: &str) -> bool {
+    fleet.tables(node).iter().any(|name| name == table)
+}
+
+#[apply(simulated)]
+fn a_number_is_not_given_while_a_member_is_cut_off() {
+    let fleet = Fleet::new("n1 n2 n3");
+    fleet.isolate("n3");
+    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is away", "tombolo forget n3"]);
+    fleet["n1"].connect().refused("tombolo create db7 consistency strict", &["n3 is away"]);
+    fleet.database("n3", 7).ask("set lock bob nx", "+OK|");
+    fleet.heal();
+    fleet["n1"].connect().refused(LOCKS, &["database 7 is the table db7"]);
+    assert!(!has_table(&fleet, "n1", "locks"));
+    assert_eq!(fleet.database("n1", 7).call("get lock"), "bob");
+}
+
+#[apply(simulated)]
+fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet.stop("n3");
+    insist(&mut fleet["n1"].connect(), LOCKS);
+    fleet.database("n1", 7).ask("set lock ada nx", "+OK|");
+    ["n1", "n2"].iter().for_each(|name| fleet[name].node.admin().cut("n3").unwrap());
+    fleet.start("n3");
+    tombolo_platform::task::sleep(Duration::from_secs(60));
+    fleet["n3"].connect().refused("select 7", &[]);
+    fleet.heal();
+    assert_eq!(fleet.database("n3", 7).call("set lock bob nx"), Value::Null);
+    assert!(!has_table(&fleet, "n3", "db7"));
+}
+
+#[apply(simulated)]
+fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
+    let mut fleet = locked();
+    fleet.stop("n3 n2 n1");
+    fleet.wipe("n1");
+    fleet.start("n1");
+    until("n1 is ready", || fleet["n1"].node.status().ready);
+    fleet["n1"].connect().refused("select 7", &["TRYAGAIN"]);
+    fleet.start("n2 n3");
+    assert_eq!(insist(&mut fleet.database("n1", 7), "get lock"), "ada");
+    assert!(!has_table(&fleet, "n1", "db7"));
+}
+
+#[apply(simulated)]
+fn a_fixed_number_needs_no_absent_member_and_is_never_another_table() {
+    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let fleet = Fleet::with("n1 n2 n3", settings);
+    fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet.isolate("n3");
+    insist(&mut fleet.database("n1", 7), "set lock ada nx");
+    let mut alone = fleet["n3"].connect();
+    alone.refused("select 7", &["TRYAGAIN"]);
+    alone.refused("tombolo create db7", &["database 7 strict"]);
+    alone.refused("tombolo create cache index 7", &["strict-databases"]);
+    fleet.heal();
+    assert_eq!(fleet.database("n3", 7).call("set lock bob nx"), Value::Null);
+}
+
+#[apply(simulated)]
+fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
+    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let mut fleet = Fleet::with("n1 n2", settings);
+    fleet.settings.strict_databases.clear();
+    fleet.start("n3");
+    fleet.until_whole();
+    fleet.isolate("n3");
+    for line in ["select 7", LOCKS] {
+        fleet["n1"].connect().refused(line, &["TRYAGAIN", "n3 is away"]);
+    }
+}
+
+#[apply(simulated)]
+fn changes_that_a_minority_refuses_have_no_effect_later() {
+    let fleet = locked();
+    fleet.isolate("n3");
+    let mut alone = fleet["n3"].connect();
+    let changes = ["create jobs consistency strict", "drop locks", "alter locks max_memory 1mb"];
+    for change in changes {
+        alone.refused(&format!("tombolo {change}"), &["TRYAGAIN"]);
+    }
+    insist(&mut fleet["n1"].connect(), "tombolo create jobs consistency eventual");
+    let before = fleet["n1"].node.raw_table("locks").unwrap().declaration();
+    fleet.heal();
+    for name in ["n1", "n2", "n3"] {
+        assert_eq!(insist(&mut fleet.database(name, 7), "get lock"), "ada");
+        assert_eq!(fleet[name].node.raw_table("locks").unwrap().declaration(), before);
+        assert!(!fleet[name].node.raw_table("jobs").unwrap().is_strict());
+        assert!(fleet.group(name).alarms.is_empty());
+    }
+}
+
+#[apply(simulated)]
+fn a_drop_holds_for_a_node_that_missed_it_and_frees_the_name_and_the_number() {
+    let mut fleet = locked();
+    fleet.stop("n3");
+    insist(&mut fleet["n1"].connect(), "tombolo drop locks");
+    fleet.stop("n1 n2");
+    fleet.start("n3 n2 n1");
+    fleet.until_whole();
+    until("the table is gone", || !has_table(&fleet, "n3", "locks"));
+    insist(&mut fleet["n3"].connect(), LOCKS);
+    fleet.database("n1", 7).ask("set lock bob nx", "+OK|");
+}
+
+#[apply(simulated)]
+fn a_namesake_from_a_split_is_set_aside_with_its_keys() {
+    let fleet = locked();
+    fleet.isolate("n3");
+    let mut alone = fleet["n3"].connect();
+    for line in ["tombolo create jobs", "select jobs", "set side minority"] {
+        insist(&mut alone, line);
+    }
+    let mut majority = fleet["n1"].connect();
+    for line in ["tombolo create jobs consistency strict", "select jobs", "set side majority"] {
+        insist(&mut majority, line);
+    }
+    fleet.heal();
+    alone.expect_end();
+    for server in fleet.servers() {
+        let mut client = server.connect();
+        for (table, side) in [("jobs", "majority"), ("jobs~shadowed", "minority")] {
+            insist(&mut client, &format!("select {table}"));
+            assert_eq!(insist(&mut client, "get side"), side);
+        }
+    }
+    assert!(fleet.group("n2").alarms[0].contains("tombolo drop jobs~shadowed"));
+    majority.ask("tombolo drop jobs~shadowed", "+OK|");
+    until("the alarm ends", || fleet.group("n3").alarms.is_empty());
+    assert_eq!(majority.call("get side"), "majority");
+}
+
+#[apply(simulated)]
+fn a_node_that_does_not_serve_says_so_ends_its_waits_and_invalidates_its_caches() {
+    let fleet = locked();
+    let [mut blocked, mut caching] = [(); 2].map(|()| fleet.database("n3", 7));
+    caching.call("hello 3");
+    caching.ask("client tracking on", "+OK|");
+    assert_eq!(caching.call("get lock"), "ada");
+    blocked.send("blpop jobs 0\r\n");
+    until("it waits", || caching.info("clients").contains("blocked_clients:1"));
+    let serves = |name| web::get(fleet[name].http, "/ready?majority").0 == 200;
+    assert!(serves("n3") && fleet["n3"].node.status().not_serving.is_none());
+    assert_eq!(fleet.group("n1").survives, Some(1));
+
+    fleet.isolate("n3");
+    assert!(blocked.line().starts_with("-TRYAGAIN"));
+    assert_eq!(caching.reply(), json!(["invalidate", null]));
+    assert!(!serves("n3") && fleet["n3"].node.status().not_serving.is_some());
+    until("the others serve", || serves("n1") && serves("n2"));
+    assert_eq!([fleet.group("n1").survives, fleet.group("n3").survives], [Some(0), None]);
+    fleet.heal();
+    until("it serves again", || serves("n3"));
+}
+
+#[apply(simulated)]
+fn a_strict_table_does_not_end_the_wait_of_the_others_for_the_expected_nodes() {
+    let mut fleet = locked();
+    fleet.expect = Some(3);
+    for has_table in [true, false] {
+        insist(&mut fleet["n1"].connect(), "set session open");
+        fleet.stop("n1 n2");
+        assert_eq!(insist(&mut fleet["n3"].connect(), "del session"), 1);
+        fleet.stop("n3");
+        fleet.start("n1 n2");
+        tombolo_platform::task::sleep(Duration::from_secs(10));
+        let mut client = fleet["n1"].connect();
+        client.refused("get session", &["LOADING"]);
+        if has_table {
+            insist(&mut client, "select 7");
+            assert_eq!(insist(&mut client, "get lock"), "ada");
+        }
+        fleet.start("n3");
+        fleet.until_whole();
+        assert_eq!(insist(&mut fleet["n1"].connect(), "get session"), Value::Null);
+        fleet["n1"].connect().call("tombolo drop locks");
+    }
+}

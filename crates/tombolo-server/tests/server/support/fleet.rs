@@ -1,0 +1,138 @@
+//! Servers with data directories that are stopped and started again.
+
+use std::collections::BTreeMap;
+use std::ops::Index;
+
+use serde_json::Value;
+use tempfile::TempDir;
+use tombolo::Node;
+use tombolo::status::{StrictStatus, Verdict};
+use tombolo_server::resp::Settings;
+
+use super::{Client, Server, until};
+
+/// A cluster. A node such as `n1@eu/a` has a zone.
+pub struct Fleet {
+    running: BTreeMap<String, Server>,
+    /// The latest address of each node, also of those that are stopped.
+    addresses: BTreeMap<String, String>,
+    pub settings: Settings,
+    /// The setting `expect` of the nodes that start.
+    pub expect: Option<usize>,
+    disks: BTreeMap<String, TempDir>,
+}
+
+impl Fleet {
+    pub fn new(nodes: &str) -> Fleet {
+        Fleet::with(nodes, Settings::default())
+    }
+
+    pub fn with(nodes: &str, settings: Settings) -> Fleet {
+        let (running, addresses, disks) = Default::default();
+        let mut fleet = Fleet { running, addresses, settings, expect: None, disks };
+        fleet.start(nodes);
+        fleet.until_whole();
+        fleet
+    }
+
+    pub fn start(&mut self, nodes: &str) {
+        for node in nodes.split(' ') {
+            let (name, zone) = node.split_once('@').map_or((node, None), |it| (it.0, Some(it.1)));
+            self.addresses.remove(name);
+            let disk =
+                self.disks.entry(name.into()).or_insert_with(|| tempfile::tempdir().unwrap());
+            let builder = Node::builder().name(name).data_dir(disk.path().join(name));
+            let builder = builder.join(self.addresses.values().cloned());
+            let builder = builder.strict_numbers(self.settings.strict_databases.clone());
+            let builder = zone.into_iter().fold(builder, |it, zone| it.zone(zone));
+            let builder = self.expect.into_iter().fold(builder, |it, nodes| it.expect(nodes));
+            let server = Server::built(builder, self.settings.clone(), true);
+            self.addresses.insert(name.to_owned(), server.node.status().address);
+            self.running.insert(name.to_owned(), server);
+        }
+    }
+
+    pub fn stop(&mut self, nodes: &str) {
+        nodes.split(' ').for_each(|name| drop(self.running.remove(name).expect("it runs")));
+    }
+
+    /// Gives a stopped node an empty data directory.
+    pub fn wipe(&mut self, name: &str) {
+        self.disks.remove(name);
+    }
+
+    pub fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.running.values()
+    }
+
+    /// Cuts these nodes off from the others.
+    pub fn isolate(&self, nodes: &str) {
+        let is_cut = |name: &str| nodes.split(' ').any(|it| it == name);
+        for (name, server) in &self.running {
+            let beyond = self.running.keys().filter(|other| is_cut(other) != is_cut(name));
+            beyond.for_each(|other| server.node.admin().cut(other).unwrap());
+        }
+        let most = nodes.split(' ').count() - 1;
+        let is_alone = |name| self[name].node.status().links.len() == most;
+        until("the nodes are cut off", || nodes.split(' ').all(is_alone));
+    }
+
+    pub fn heal(&self) {
+        self.servers().for_each(|server| server.node.admin().heal());
+        self.until_whole();
+    }
+
+    pub fn until_whole(&self) {
+        until("the cluster is whole", || {
+            self.servers().all(|server| {
+                let status = server.node.status();
+                matches!(status.verdict, Verdict::Whole | Verdict::Alone)
+                    && status.links.len() + 1 == self.running.len()
+            })
+        });
+    }
+
+    pub fn group(&self, name: &str) -> StrictStatus {
+        self[name].node.status().strict.unwrap_or_default()
+    }
+
+    /// Waits until a node sees exactly these voters.
+    #[track_caller]
+    pub fn until_voters(&self, name: &str, voters: &str) {
+        until(&format!("the voters {voters}"), || {
+            self.group(name).voters().map(|voter| &voter.name).eq(voters.split(' '))
+        });
+    }
+
+    /// Connects to a database, once the node serves it.
+    #[track_caller]
+    pub fn database(&self, name: &str, number: u8) -> Client {
+        until("the node is ready", || self[name].node.status().ready);
+        let mut client = self[name].connect();
+        insist(&mut client, &format!("select {number}"));
+        client
+    }
+
+    pub fn tables(&self, name: &str) -> Vec<String> {
+        self[name].node.status().tables.into_iter().map(|table| table.name).collect()
+    }
+}
+
+impl Index<&str> for Fleet {
+    type Output = Server;
+
+    fn index(&self, name: &str) -> &Server {
+        &self.running[name]
+    }
+}
+
+/// Repeats a command until it is not refused.
+#[track_caller]
+pub fn insist(client: &mut Client, line: &str) -> Value {
+    let mut reply = Value::Null;
+    until(line, || {
+        reply = client.call(line);
+        reply.get("error").is_none()
+    });
+    reply
+}

@@ -1,0 +1,122 @@
+//! The voters of the strict tables, as a cluster grows, shrinks and is replaced.
+
+use std::time::Duration;
+
+use tombolo::StopReason;
+use tombolo_platform::task::{block_on, sleep};
+use tombolo_world::{apply, simulated};
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::until;
+
+/// A cluster whose strict database 7 has counted to one.
+fn counting(nodes: &str) -> Fleet {
+    let fleet = Fleet::new(nodes);
+    let first = fleet.servers().next().unwrap();
+    first.connect().ask("tombolo create ids consistency strict index 7", "+OK|");
+    assert_eq!(next_id(&fleet, first.node.name()), 1);
+    fleet
+}
+
+fn next_id(fleet: &Fleet, name: &str) -> u64 {
+    let mut client = fleet.database(name, 7);
+    insist(&mut client, "get id");
+    client.call("incr id").as_u64().unwrap()
+}
+
+#[apply(simulated)]
+fn a_cluster_grows_from_one_node_to_seven_and_is_removed_down_to_another() {
+    let mut fleet = counting("n1");
+    fleet.start("n2 n3 n4 n5 n6 n7");
+    fleet.until_voters("n7", "n1 n2 n3 n4 n5 n6 n7");
+    until("three may fail", || fleet.group("n7").survives == Some(3));
+    for (removed, voters) in (1..).zip([5, 5, 3, 3, 2, 1]) {
+        let name = format!("n{removed}");
+        insist(&mut fleet["n7"].connect(), &format!("tombolo remove {name}"));
+        fleet.stop(&name);
+        until("the voters follow", || fleet.group("n7").voters().count() == voters);
+        assert_eq!(next_id(&fleet, "n7"), removed + 1);
+    }
+    assert_eq!(fleet["n7"].node.status().members.len(), 1);
+}
+
+#[apply(simulated)]
+fn the_old_nodes_may_stop_at_once_when_as_many_new_ones_have_joined() {
+    let mut fleet = counting("n1 n2 n3");
+    fleet.start("n4 n5 n6");
+    fleet.until_whole();
+    until("all are members", || fleet.group("n4").members.len() == 6);
+    fleet.stop("n1 n2 n3");
+    assert_eq!(next_id(&fleet, "n5"), 2);
+}
+
+#[apply(simulated)]
+fn machines_that_are_replaced_one_by_one_pass_on_their_votes() {
+    let mut fleet = counting("n1 n2 n3");
+    for old in 1..=6 {
+        let new = format!("n{}", old + 3);
+        fleet.start(&new);
+        sleep(Duration::from_secs(10));
+        fleet.stop(&format!("n{old}"));
+        assert_eq!(next_id(&fleet, &new), old + 1);
+    }
+    fleet.until_voters("n9", "n7 n8 n9");
+}
+
+#[apply(simulated)]
+fn of_two_nodes_each_may_lose_its_disk_in_turn() {
+    let mut fleet = counting("n1 n2");
+    for (id, name) in (2..).zip(["n1", "n2", "n1"]) {
+        fleet.until_voters(name, "n1 n2");
+        fleet.stop(name);
+        fleet.wipe(name);
+        fleet.start(name);
+        assert_eq!(next_id(&fleet, name), id);
+    }
+}
+
+#[apply(simulated)]
+fn any_majority_starts_the_cluster_again_after_a_clean_stop_of_all() {
+    let mut fleet = counting("n1 n2 n3 n4 n5");
+    for (id, majority) in (2..).zip(["n1 n2 n3", "n3 n4 n5", "n1 n3 n5"]) {
+        fleet.until_voters("n3", "n1 n2 n3 n4 n5");
+        fleet.stop("n1 n2 n3 n4 n5");
+        fleet.start(majority);
+        assert_eq!(next_id(&fleet, "n3"), id);
+        let others = ["n1", "n2", "n4", "n5"].into_iter().filter(|it| !majority.contains(it));
+        others.for_each(|name| fleet.start(name));
+        fleet.until_whole();
+    }
+}
+
+#[apply(simulated)]
+fn with_three_zones_the_loss_of_the_largest_leaves_a_majority() {
+    let mut fleet = counting("n1@a n2@a n3@a");
+    until("the status warns", || fleet.group("n1").warnings.len() == 1);
+    fleet.start("n4@b n5@c");
+    until("three zones vote", || {
+        let group = fleet.group("n4");
+        group.warnings.is_empty() && group.voters().filter_map(|it| it.zone.as_ref()).count() == 3
+    });
+    // The last step of the change is committed a moment after it shows.
+    sleep(Duration::from_secs(1));
+    fleet.isolate("n1 n2 n3");
+    assert_eq!(next_id(&fleet, "n5"), 2);
+}
+
+#[apply(simulated)]
+fn a_removal_that_would_leave_no_majority_is_refused() {
+    let mut fleet = counting("n1 n2 n3");
+    fleet.until_voters("n1", "n1 n2 n3");
+    fleet.stop("n3");
+    assert_eq!(next_id(&fleet, "n1"), 2);
+    let mut operator = fleet["n1"].connect();
+    operator.refused("tombolo remove n2", &["no majority", "nothing was done"]);
+    operator.refused("tombolo remove n1", &["ask another node"]);
+    assert_eq!(next_id(&fleet, "n2"), 3);
+    operator.ask("tombolo remove n3", ":1|");
+    fleet.until_voters("n2", "n1 n2");
+    // It did not hear of its removal.
+    fleet.start("n3");
+    assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
+}

@@ -1,0 +1,43 @@
+//! The tables that the log of the strict tables creates, alters and drops. The node machine knows
+//! only their names. Each function takes the locked machine, so that no other table changes.
+
+use crate::clock::steady;
+use crate::engine::Engine;
+use crate::engine::parts::tables::registry::Host;
+use crate::shared::SharedTable;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tombolo_core::{Node, Notice};
+
+impl Engine {
+    /// Gives `tables` their names, and drops all other strict tables.
+    pub(crate) fn show_logged(
+        self: &Arc<Self>,
+        node: &mut Node<Host>,
+        tables: &[&Arc<SharedTable>],
+    ) {
+        let effects = node.release_strict_tables();
+        self.carry_out(node, effects);
+        for table in node.tables().keep_logged(tables) {
+            self.notice(node, Notice::Dropped { table });
+        }
+        node.tables().name_logged(tables);
+        self.keep_names_free(node, tables.iter().map(|table| table.name().to_owned()).collect());
+    }
+
+    /// Makes other tables give way to the strict ones that have these names.
+    pub(crate) fn keep_names_free(
+        self: &Arc<Self>,
+        node: &mut Node<Host>,
+        names: BTreeSet<String>,
+    ) {
+        node.tables().shadow(names.clone());
+        let effects = node.set_logged(steady(), names);
+        self.carry_out(node, effects);
+    }
+
+    pub(crate) fn tell_altered(self: &Arc<Self>, node: &Node<Host>, table: &SharedTable) {
+        let declaration = (*table.declaration()).clone();
+        self.notice(node, Notice::Altered { table: table.id(), declaration });
+    }
+}

@@ -1,0 +1,25 @@
+//! The facts that a node adds to its handshakes, beyond those of level 15.
+
+use serde::{Deserialize, Serialize};
+
+/// The end of a hello or a welcome. A node of level 15 sends none, which reads as the default.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Profile {
+    /// True while the node's cluster is new: it has no level yet, and has met no node with one.
+    pub(crate) is_new: bool,
+    /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
+    pub(crate) zone: Option<String>,
+    /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
+    pub(crate) strict_numbers: Vec<u8>,
+}
+
+impl Profile {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("a vector takes any size")
+    }
+
+    /// Skips the fields that a later release has added.
+    pub(crate) fn decode(bytes: &[u8]) -> Profile {
+        postcard::from_bytes(bytes).unwrap_or_default()
+    }
+}

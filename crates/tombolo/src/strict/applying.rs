@@ -1,0 +1,169 @@
+//! The entries of the log as a node applies them, and the catalog that it shows meanwhile.
+
+use super::catalog::{Catalog, Change, Named, malformed};
+use super::state::{Command, Reign, Strict, answered, clocks, encode};
+use crate::engine::parts::tables::registry::Host;
+use crate::shared::SharedTable;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use tombolo_core::{Done, Dot, Incarnation, Node, Reply, RequestId, TableId};
+use tombolo_data::Entry;
+use tombolo_raft::Stage;
+use tombolo_wire::hello::PROTOCOL;
+
+impl Strict {
+    /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
+    pub(super) fn apply(&self, command: &[u8]) -> io::Result<()> {
+        let (command, rest) = postcard::take_from_bytes(command).or(Err(malformed()))?;
+        let is_present = |reign: u64| reign == self.reign.borrow().id;
+        match command {
+            Command::Begin(reign) => {
+                self.begin_reign(reign, &Reply::Again);
+                Ok(())
+            }
+            Command::Adopt(tables) => self.adopt(&tables),
+            Command::Round { reign, table } if is_present(reign) => {
+                self.table(TableId(table)).map_or(Ok(()), |table| self.apply_round(&table, rest))
+            }
+            Command::DeclaringRound { reign, declaration } if is_present(reign) => {
+                let table = self.declared_table(declaration)?;
+                table.map_or(Ok(()), |table| self.apply_round(&table, rest))
+            }
+            Command::Change { reign, request } if is_present(reign) => {
+                self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
+            }
+            Command::Round { .. } | Command::DeclaringRound { .. } | Command::Change { .. } => {
+                Ok(())
+            }
+        }
+    }
+
+    /// Adopts a reign, and gives `reply` to the callers of the one before.
+    pub(super) fn begin_reign(&self, reign: Reign, reply: &Reply) {
+        self.reign.send_modify(|present| {
+            *present = reign;
+            self.sequencer.callers().answer_all(reply, 0);
+        });
+    }
+
+    fn apply_round(&self, table: &SharedTable, entry: &[u8]) -> io::Result<()> {
+        assert!(table.is_strict(), "the log writes to no table that merges");
+        let me = self.me();
+        let mut own = Vec::new();
+        let answered = |id: RequestId, answer: &[u8], seq| {
+            if id.origin == me {
+                let dot = Some(Dot { origin: Incarnation::LOG, seq });
+                own.push((id.number, Done { dot, told: Some(answer.into()), ..Done::default() }));
+            }
+        };
+        let applied =
+            Entry::parse(entry).and_then(|parsed| table.apply(parsed, entry.len(), answered));
+        self.timeline.lock().note_entry(table.now().0 as i64);
+        own.into_iter().for_each(|(number, done)| self.answer(number, Reply::Done(done), 0));
+        // A table that is dropped meanwhile loses its records.
+        applied.or_else(|error| table.is_withdrawn().then_some(()).ok_or(io::Error::other(error)))
+    }
+
+    fn apply_change(&self, change: Change, (origin, number): (u64, u64)) -> io::Result<()> {
+        let mut node = self.engine.driver().lock();
+        let mut catalog = Arc::unwrap_or_clone(self.catalog.load_full().ok_or_else(malformed)?);
+        let altered = match &change {
+            Change::Alter(table) => Some(Named::parse(table)?.as_new().id),
+            _ => None,
+        };
+        let outcome = catalog.change(change, |named| node.tables().open_logged(named.as_new()))?;
+        self.catalog.store(Some(Arc::new(catalog)));
+        if self.is_current() {
+            self.show(&mut node);
+            let altered = altered.filter(|_| outcome.is_ok()).and_then(|id| self.table(id));
+            altered.inspect(|table| self.engine.tell_altered(&node, table));
+        }
+        drop(node);
+        if origin == self.me().0 {
+            self.answer(number, answered(&encode(&outcome)), 0);
+        }
+        Ok(())
+    }
+
+    /// Makes `catalog` that of this node, with `tables`. Those that are here keep their records.
+    pub(super) fn replace_catalog(&self, mut catalog: Catalog, tables: &[&[u8]]) -> io::Result<()> {
+        // The release before must refuse the data directory, and not take the log for damaged.
+        if let Err(error) = self.engine.upgrade().raise(self.engine.links(), PROTOCOL) {
+            tracing::error!("{error}");
+        }
+        let mut node = self.engine.driver().lock();
+        let effects = node.release_strict_tables();
+        self.engine.carry_out(&node, effects);
+        for table in tables {
+            catalog.insert(node.tables().open_logged(Named::parse(table)?.as_new()));
+        }
+        self.catalog.store(Some(Arc::new(catalog)));
+        Ok(())
+    }
+
+    pub(super) fn show_if_current(&self) {
+        let mut node = self.engine.driver().lock();
+        if self.is_current() {
+            self.show(&mut node);
+        }
+    }
+
+    /// Shows users the catalog of the last applied entry.
+    fn show(&self, node: &mut Node<Host>) {
+        let catalog = self.catalog.load_full();
+        // After a recovery, the log may be back at level 15 for a moment.
+        let Some(catalog) = catalog else { return };
+        self.engine.show_logged(node, &catalog.tables.values().collect::<Vec<_>>());
+        self.shown.send_modify(|shown| {
+            shown.catalog = Some(catalog);
+            shown.changes += 1;
+        });
+    }
+
+    /// Notes the age of the state. A process shows what its files have until it has caught up.
+    pub(super) fn reach(&self, stage: Stage) {
+        let mut node = self.engine.driver().lock();
+        let is_first = self.shown.borrow().catalog.is_none();
+        if stage == Stage::Current || stage == Stage::Loaded && is_first {
+            self.show(&mut node);
+        }
+        if stage == Stage::Current {
+            // The cluster time of a process jumps when it first compares its clock.
+            self.timeline.lock().reset(clocks(), self.offset());
+        }
+        let mut told = None;
+        self.shown.send_modify(|shown| {
+            shown.stage = stage;
+            shown.is_loaded |= stage > Stage::Loading;
+            told = shown.told.take_if(|_| stage == Stage::Current);
+        });
+        let catalog = self.catalog.load_full().unwrap_or_default();
+        // Snapshots of tables that were dropped while the node was down are removed.
+        if told.is_some_and(|told| told.iter().any(|name| catalog.named(name).is_none())) {
+            self.engine.tables().note_dropped();
+        }
+        self.keep_names_free(&mut node);
+    }
+
+    /// Takes in the names of tables that the log may have, further on than this node has applied.
+    pub(super) fn hear_names(&self, names: impl IntoIterator<Item = String>) {
+        let mut node = self.engine.driver().lock();
+        if !self.is_current() {
+            self.shown.send_modify(|shown| shown.told.get_or_insert_default().extend(names));
+            self.keep_names_free(&mut node);
+        }
+    }
+
+    fn keep_names_free(&self, node: &mut Node<Host>) {
+        let mut names = self.shown_names();
+        names.extend(self.shown.borrow().told.iter().flatten().cloned());
+        self.engine.keep_names_free(node, names);
+    }
+
+    pub(super) fn shown_names(&self) -> BTreeSet<String> {
+        let shown = self.shown.borrow();
+        let tables = shown.catalog.iter().flat_map(|catalog| catalog.tables.values());
+        tables.map(|table| table.name().to_owned()).collect()
+    }
+}

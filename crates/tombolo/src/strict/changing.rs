@@ -1,0 +1,299 @@
+//! The asker's side of the changes of the catalog, and the removal of a voter.
+
+use super::catalog::{Change, Named, Outcome, Void};
+use super::state::{Message, Strict, answered, encode};
+use crate::mesh::link::Link;
+use crate::model::unchanged::Unchanged;
+use crate::shared::SharedTable;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::{
+    Declaration, DeclarationMismatch, DeclareError, Epochs, FIRST_LOGGED, MemberState, Reply,
+    RequestId, full_name,
+};
+use tombolo_platform::random;
+use tombolo_platform::timer::{sleep, timeout};
+use tombolo_raft::Stage;
+use tombolo_wire::hello::PROTOCOL;
+
+/// Time in which every member must confirm a reservation.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
+
+/// Time for which the answer to any other change waits until the linked nodes show it.
+const SHOWN_WITHIN: Duration = Duration::from_millis(500);
+
+/// Time in which a removal must be logged, and the time in which it must take effect.
+const RETIRED_WITHIN: Duration = Duration::from_secs(7);
+
+/// A number that no member gives to a table meanwhile; from
+/// [`Admin::reserve`](crate::admin::Admin::reserve). It is free again when this is dropped.
+pub struct Reservation {
+    strict: Arc<Strict>,
+    /// `None` once the log has used it up.
+    token: Option<u64>,
+}
+
+impl fmt::Debug for Reservation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reservation").finish_non_exhaustive()
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let Some(token) = self.token else { return };
+        let strict = Arc::clone(&self.strict);
+        // After an error the leader lets the reservation lapse.
+        let release =
+            async move { _ = strict.change(Change::Release(token), CONFIRMED_WITHIN).await };
+        self.strict.engine.spawn(release);
+    }
+}
+
+impl Strict {
+    /// Has the log make a change. When this returns, this node shows it.
+    pub(super) async fn change(
+        self: &Arc<Self>,
+        change: Change,
+        patience: Duration,
+    ) -> Result<Outcome, Unchanged> {
+        let reply = self.ask_leader(None, Some(encode(&change).into()), patience).await?;
+        let Reply::Done(done) = reply else { unreachable!("only the log answers a change") };
+        Ok(postcard::from_bytes(&done.told.unwrap_or_default()).expect("this node has encoded it"))
+    }
+
+    /// Makes a change, and gives the linked nodes a moment to show it too.
+    async fn change_for_all(
+        self: &Arc<Self>,
+        change: Change,
+        patience: Duration,
+    ) -> Result<Outcome, Unchanged> {
+        let outcome = self.change(change, patience).await?;
+        if let Ok(version) = outcome {
+            self.lacking(version, SHOWN_WITHIN).await;
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the members that have not confirmed within `span` that they show a version of the
+    /// catalog. Members that have left, and programs without strict tables, are not asked.
+    async fn lacking(&self, version: u64, span: Duration) -> Vec<String> {
+        let began = Instant::now();
+        let mut lacking = Vec::new();
+        for name in self.staying().into_iter().filter(|name| !self.group.abstains(name)) {
+            let mut has_confirmed = false;
+            // A new reign ends all waits for replies.
+            while !has_confirmed && let Some(link) = self.engine.mesh().named(&name) {
+                let left = span.saturating_sub(began.elapsed());
+                let Ok(Some(reply)) = timeout(left, self.ask_to_show(&link, version)).await else {
+                    break;
+                };
+                has_confirmed = matches!(reply, Reply::Done(_));
+            }
+            lacking.extend((!has_confirmed).then_some(name));
+        }
+        lacking
+    }
+
+    /// Returns the names of the other members that have not said goodbye.
+    fn staying(&self) -> Vec<String> {
+        let node = self.engine.driver().lock_for(None);
+        let staying = node.members().others().filter(|known| known.state != MemberState::Left);
+        staying.map(|known| known.member.id.name.clone()).collect()
+    }
+
+    async fn ask_to_show(&self, link: &Link, version: u64) -> Option<Reply> {
+        let id = self.next_id();
+        let caller = self.sequencer.callers().join(id)?;
+        link.send_strict(false, &[&encode(&Message::Await { number: id.number, version })]);
+        self.engine.mesh().flush_data(link);
+        Some(self.sequencer.callers().wait(caller, || {}).await?.0)
+    }
+
+    /// Answers a request once this node shows a version of the catalog. The answer follows the
+    /// declarations of all tables that this node has created before.
+    pub(super) fn answer_at(self: &Arc<Self>, version: u64, id: RequestId) {
+        let strict = Arc::clone(self);
+        self.engine.spawn(async move {
+            let mut shown = strict.shown.subscribe();
+            let shows_it = shown.wait_for(|shown| {
+                let has_it = shown.catalog.as_ref().is_some_and(|it| it.facts.version >= version);
+                has_it && shown.stage == Stage::Current
+            });
+            if timeout(CONFIRMED_WITHIN, shows_it).await.is_ok() {
+                strict.send_reply(id, answered(&[]), 0);
+            }
+        });
+    }
+
+    /// See [`Admin::reserve`](crate::admin::Admin::reserve).
+    pub(crate) async fn reserve(
+        self: &Arc<Self>,
+        number: u8,
+        patience: Duration,
+    ) -> Result<Reservation, Unchanged> {
+        let away = |name: &String| {
+            Unchanged::NoMajority(format!(
+                "{name} is away, and would give its clients another table as database {number}; \
+                 start it, or run `tombolo forget {name}`"
+            ))
+        };
+        let is_away = |name: &&String| self.engine.mesh().named(name).is_none();
+        let mut needed = self.staying();
+        {
+            // A member that has left may still have a dropped table under this number.
+            let node = self.engine.driver().lock_for(None);
+            let has_dropped = !node.dropped().is_empty();
+            let all = node.members().others().map(|known| known.member.id.name.clone());
+            needed.extend(all.filter(|_| has_dropped));
+        }
+        needed.iter().find(is_away).map(away).map_or(Ok(()), Err)?;
+        let token = random();
+        let reservation = Reservation { strict: Arc::clone(self), token: Some(token) };
+        let version = match self.change(Change::Reserve { token, number }, patience).await {
+            Ok(outcome) => {
+                outcome.unwrap_or_else(|_| unreachable!("a number is reserved at any time"))
+            }
+            // A reservation alone changes nothing that lasts.
+            Err(Unchanged::Uncertain(_)) => return Err(Unchanged::NoMajority(self.unavailable())),
+            Err(other) => return Err(other),
+        };
+        self.lacking(version, CONFIRMED_WITHIN).await.first().map(away).map_or(Ok(reservation), Err)
+    }
+
+    /// Creates a table unless it exists, and gives it a number.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        name: &str,
+        declaration: &Declaration,
+        number: Option<(u8, Option<Reservation>)>,
+        patience: Duration,
+    ) -> Result<(), Unchanged> {
+        let mismatch = |theirs: Declaration| {
+            let peer = self.engine.me().name.clone();
+            let found =
+                DeclarationMismatch { table: name.into(), peer, ours: declaration.clone(), theirs };
+            Unchanged::Declared(DeclareError::Mismatch(Box::new(found)))
+        };
+        if let Some(other) = self.engine.tables().named(name).filter(|table| !table.is_strict()) {
+            return Err(mismatch((*other.declaration()).clone()));
+        }
+        let (number, mut reserved) = number.map_or((None, None), |(it, held)| (Some(it), held));
+        // A count could repeat after a recovery.
+        let full_name = full_name(name, random() as u32 | FIRST_LOGGED, 0);
+        let named =
+            Named { full_name, declaration: declaration.clone(), epochs: Epochs::default() };
+        let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
+        let create = Change::Create { table: named.into_frame(), number, reservation };
+        let outcome = self.change_for_all(create, patience).await?;
+        reserved.iter_mut().for_each(|reserved| reserved.token = None);
+        outcome.map(drop).map_err(|void| match void {
+            Void::Mismatch(frame) => {
+                mismatch(Named::parse(&frame).expect("this node has encoded it").declaration)
+            }
+            Void::Taken(by) => taken(&by),
+            Void::Full => Unchanged::Declared(DeclareError::TooMany(name.to_owned())),
+            Void::Outdated => {
+                Unchanged::NoMajority("the reservation of the number has lapsed; try again".into())
+            }
+        })
+    }
+
+    /// Gives a table a number, unless it is dropped.
+    pub(crate) async fn give_number(
+        self: &Arc<Self>,
+        table: &SharedTable,
+        (number, mut reserved): (u8, Option<Reservation>),
+        patience: Duration,
+    ) -> Result<(), Unchanged> {
+        let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
+        let change = Change::Number { table: table.common_id().0, number, reservation };
+        let outcome = self.change_for_all(change, patience).await?;
+        reserved.iter_mut().for_each(|reserved| reserved.token = None);
+        outcome.map(drop).map_err(|void| match void {
+            Void::Taken(by) => taken(&by),
+            _ => Unchanged::NoMajority("the table has changed meanwhile; try again".into()),
+        })
+    }
+
+    /// Gives a table its next epoch. Returns false if another change has come first.
+    pub(crate) async fn alter(
+        self: &Arc<Self>,
+        table: &SharedTable,
+        declaration: Declaration,
+        epochs: Epochs,
+        patience: Duration,
+    ) -> Result<bool, Unchanged> {
+        let named = Named { full_name: table.full_name(), declaration, epochs };
+        Ok(self.change_for_all(Change::Alter(named.into_frame()), patience).await?.is_ok())
+    }
+
+    /// Drops a table. Returns false if it was dropped before.
+    pub(crate) async fn drop_table(
+        self: &Arc<Self>,
+        table: &SharedTable,
+        patience: Duration,
+    ) -> Result<bool, Unchanged> {
+        Ok(self.change_for_all(Change::Drop(table.common_id().0), patience).await?.is_ok())
+    }
+
+    /// Takes the vote of a node for good. Returns false if it has no seat.
+    pub(crate) async fn retire(self: &Arc<Self>, name: &str) -> Result<bool, Unchanged> {
+        let seats = self.group.seats_of(name);
+        let is_founded = self.group.status().is_some_and(|status| status.founded);
+        if (is_founded || self.has_tables()) && !self.is_current() {
+            return Err(Unchanged::NoMajority(self.unavailable()));
+        }
+        if seats.is_empty() || !is_founded {
+            return Ok(false);
+        }
+        if !self.engine.has_logged_catalog() {
+            let text = "a node of strict tables can be removed only after `tombolo upgrade finish`";
+            return Err(Unchanged::Refused(text.to_owned()));
+        }
+        if !self.group.can_spare(&seats) {
+            return Err(Unchanged::Refused(format!(
+                "without {name} the voters would have no majority, so nothing was done; start \
+                 another node with a data directory, or first remove the voters that are down"
+            )));
+        }
+        drop(self.change(Change::Retire(seats.clone()), RETIRED_WITHIN).await?);
+        let began = Instant::now();
+        while seats.iter().any(|seat| self.group.votes(*seat)) {
+            if began.elapsed() >= RETIRED_WITHIN {
+                return Err(Unchanged::Refused(format!(
+                    "{name} leaves once it has lost its vote, which takes a majority of the other \
+                     voters; start them, and remove it again"
+                )));
+            }
+            sleep(SHOWN_WITHIN / 50).await;
+        }
+        Ok(true)
+    }
+
+    /// Tells a linked node that it was removed.
+    pub(crate) fn send_away(&self, link: &Link) -> Result<(), Unchanged> {
+        let release = self.engine.upgrade().release_of(link.incarnation);
+        if release.is_none_or(|release| release.highest < PROTOCOL) {
+            let name = &link.peer.name;
+            return Err(Unchanged::Refused(format!("{name} has an older release; stop it first")));
+        }
+        link.send_strict(true, &[&encode(&Message::Removed)]);
+        Ok(())
+    }
+
+    /// Takes the vote of an absent node, until it returns. Returns false if it has no seat.
+    pub(crate) fn dismiss(&self, name: &str) -> bool {
+        self.group.dismiss(name);
+        !self.group.seats_of(name).is_empty()
+    }
+}
+
+fn taken(by: &str) -> Unchanged {
+    Unchanged::Refused(format!(
+        "the number is that of the table {by}: choose another, or run `tombolo drop {by}` if \
+         nobody needs its keys"
+    ))
+}

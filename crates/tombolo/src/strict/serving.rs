@@ -1,0 +1,129 @@
+//! The answers of a node about its strict tables: whether it serves them, and which there are.
+
+use super::state::{Shown, Strict};
+use crate::model::unchanged::Unchanged;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tombolo_platform::timer::timeout;
+use tombolo_raft::Stage;
+use tombolo_status::StrictStatus;
+
+/// Time without a leader from which a node does not serve. An election takes less.
+const OUTAGE: Duration = Duration::from_millis(2_500);
+
+/// Interval of the looks for a leader, and of the other duties.
+pub(super) const TICK: Duration = Duration::from_millis(250);
+
+/// Number of such looks that must have failed before an outage. A node that was busy or suspended
+/// has not looked meanwhile.
+const LOOKS: u64 = 6;
+
+impl Strict {
+    pub(super) fn look_for_leader(&self) {
+        let is_led = self.group.has_followed_within(2 * TICK);
+        self.unled.store(if is_led { 0 } else { self.unled.load(Relaxed) + 1 }, Relaxed);
+    }
+
+    /// Returns true if the cluster has a strict table, as far as this node knows.
+    pub(crate) fn has_tables(&self) -> bool {
+        let shown = self.shown.borrow();
+        shown.told.as_ref().is_some_and(|names| !names.is_empty())
+            || shown
+                .catalog
+                .as_ref()
+                .map_or_else(|| !self.logged.lock().is_empty(), |it| !it.tables.is_empty())
+    }
+
+    /// See [`RawTable::outage`](crate::raw::RawTable::outage).
+    pub(crate) fn outage(&self) -> Option<String> {
+        let has_looked = || self.unled.load(Relaxed) >= LOOKS || !self.is_current();
+        (!self.group.has_followed_within(OUTAGE) && has_looked()).then(|| self.unavailable())
+    }
+
+    pub(crate) async fn next_outage(&self) -> String {
+        loop {
+            let failing = self.failing.notified();
+            match self.outage() {
+                Some(why) => return why,
+                None => failing.await,
+            }
+        }
+    }
+
+    /// Returns the reason, with its remedy, for a node that does not serve.
+    pub(super) fn unavailable(&self) -> String {
+        let reason = self.group.status().and_then(|status| status.unavailable);
+        reason.unwrap_or_else(|| "this node is catching up; try again".to_owned())
+    }
+
+    pub(crate) fn status(&self) -> Option<StrictStatus> {
+        let mut status = self.group.status()?;
+        status.clock_offset_ms = self.offset();
+        let mut shadowed = self.engine.tables().all_named();
+        shadowed.retain(|table| table.name() != table.declared_name());
+        shadowed.sort_by_key(|table| table.id());
+        status.alarms.extend(shadowed.iter().map(|table| {
+            let [now, name] = [table.name(), table.declared_name()];
+            format!(
+                "a node that did not know the strict table {name} has created another of that \
+                 name, which is now called {now}; copy the keys that you need, and run `tombolo \
+                 drop {now}`"
+            )
+        }));
+        Some(status)
+    }
+
+    /// Waits until this node knows if a strict table has a name that its tables lack.
+    pub(crate) async fn look_up(&self, name: &str, patience: Duration) -> Result<(), Unchanged> {
+        let mut shown = self.shown.subscribe();
+        let loaded = async { drop(shown.wait_for(|shown| shown.is_loaded).await) };
+        self.engine.life().unless_ended(loaded).await.ok_or(Unchanged::Stopped)?;
+        let is_known = |shown: &Shown| {
+            shown.told.as_ref().is_none_or(|told| !told.contains(name))
+                || shown.catalog.as_ref().is_some_and(|catalog| catalog.named(name).is_some())
+        };
+        let known = async {
+            while timeout(TICK, shown.wait_for(is_known)).await.is_err() {
+                // The files of the group may be lost on all nodes.
+                self.group.want();
+            }
+        };
+        timeout(patience, known).await.map_err(|_| Unchanged::NoMajority(self.unavailable()))
+    }
+
+    pub(crate) fn table_of_number(&self, number: u8) -> Option<String> {
+        Some(self.shown.borrow().catalog.as_ref()?.numbered(number)?.name().to_owned())
+    }
+
+    /// See [`Admin::doubt_about`](crate::admin::Admin::doubt_about).
+    pub(crate) fn doubt_about(&self, number: u8) -> Option<String> {
+        let shown = self.shown.borrow();
+        let is_current = shown.stage == Stage::Current;
+        if let Some(catalog) = shown.catalog.as_ref().filter(|_| is_current) {
+            let is_reserved = catalog.facts.reserved.values().any(|reserved| *reserved == number);
+            return is_reserved
+                .then(|| format!("database {number} is being given to a strict table"));
+        }
+        let has_group = shown.stage == Stage::Loading || shown.told.is_some();
+        // The files of the group may be lost on all nodes.
+        shown.told.as_ref().inspect(|_| self.group.want());
+        drop(shown);
+        let remedy = if !is_current && (has_group || self.group.is_bound()) {
+            "start or connect a majority of the voters"
+        } else if self.engine.membership().check_unsure(self.engine.driver(), self.engine.links()) {
+            "start or connect a majority of the nodes, or start this one with --begin if they are \
+             gone"
+        } else {
+            return None;
+        };
+        Some(format!(
+            "this node has started, and does not know the databases of its cluster yet; {remedy}"
+        ))
+    }
+
+    /// See [`Admin::strict_tables_changed`](crate::admin::Admin::strict_tables_changed).
+    pub(crate) async fn changed(&self, known: u64) -> u64 {
+        let mut shown = self.shown.subscribe();
+        shown.wait_for(|shown| shown.changes != known).await.map_or(known, |shown| shown.changes)
+    }
+}

@@ -1,0 +1,230 @@
+//! The time of the strict tables. It is the cluster time plus an offset that the log has, and it
+//! follows no jump of a clock.
+//!
+//! When the cluster time jumps, each node goes on by its steady clock. If most voters then differ
+//! from the cluster time alike, the leader logs that as the new offset. Otherwise the jump was one
+//! node's, which soon returns to the logged offset. The leader uses no time that most voters
+//! refute.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Least number of milliseconds by which two times may differ, and still count as the same.
+const TOLERANCE: i64 = 1_000;
+
+/// Milliseconds that the word of a voter may be old.
+const DELAY: i64 = 1_000;
+
+/// Milliseconds after which a node with a leader gives up an offset that the leader has not logged.
+const ASTRAY: i64 = 10_000;
+
+/// Readings of a node's clocks, in milliseconds.
+#[derive(Clone, Copy)]
+pub(super) struct Clocks {
+    pub(super) steady: i64,
+    pub(super) cluster: i64,
+}
+
+/// The time of one node, as it tells its leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Told {
+    pub(super) time: i64,
+    /// Milliseconds by which that is ahead of the node's cluster time.
+    pub(super) offset: i64,
+}
+
+/// One node's part in the time.
+#[derive(Default)]
+pub(super) struct Timeline {
+    /// Milliseconds by which two times may differ, and still count as the same.
+    tolerance: i64,
+    /// Milliseconds by which the time is ahead of the steady clock.
+    ahead: i64,
+    /// The time of the latest entry, in any table.
+    floor: i64,
+    /// The steady time since which this node's offset is not the logged one.
+    astray: Option<i64>,
+    /// The last words of the other nodes, by name.
+    told: BTreeMap<String, Told>,
+    /// The latest time that enough other voters have told. `None` if none are needed.
+    confirmed: Option<i64>,
+    /// The earliest time that another voter has told.
+    earliest: Option<i64>,
+    /// The steady time since which all words of the voters have refuted this node's time.
+    refuted: Option<i64>,
+}
+
+impl Timeline {
+    /// `max_drift` is the number of milliseconds by which the clocks of nodes may differ.
+    pub(super) fn new(max_drift: u64) -> Timeline {
+        let tolerance = max_drift.min(u32::MAX.into()) as i64;
+        Timeline { tolerance: tolerance.max(TOLERANCE), ..Timeline::default() }
+    }
+
+    /// Returns this node's time, given the logged offset.
+    pub(super) fn read(&mut self, now: Clocks, offset: i64) -> Told {
+        let agreed = now.cluster + offset;
+        let own = now.steady + self.ahead;
+        let is_over = self.astray.is_some_and(|since| now.steady - since >= ASTRAY);
+        let time = if agreed + self.tolerance < self.floor {
+            own.max(self.floor)
+        } else if (own - agreed).abs() <= self.tolerance || is_over {
+            agreed
+        } else {
+            own
+        };
+        self.astray = (time != agreed).then(|| self.astray.unwrap_or(now.steady));
+        self.ahead = time - now.steady;
+        Told { time, offset: time - now.cluster }
+    }
+
+    /// Goes by the logged offset, whatever the clocks have done.
+    pub(super) fn reset(&mut self, now: Clocks, offset: i64) {
+        self.ahead = now.cluster + offset - now.steady;
+    }
+
+    /// Keeps this node's offset for longer, because no leader could have logged it.
+    pub(super) fn wait(&mut self) {
+        self.astray = None;
+    }
+
+    pub(super) fn note_entry(&mut self, time: i64) {
+        self.floor = self.floor.max(time);
+    }
+
+    /// Returns the latest time that the leader may use.
+    pub(super) fn limit(&self) -> i64 {
+        self.confirmed.map_or(i64::MAX, |time| time.saturating_add(self.tolerance + DELAY))
+    }
+
+    /// Returns true if the leader may use `time`: the voters are neither far behind it nor ahead.
+    pub(super) fn allows(&self, time: i64) -> bool {
+        time <= self.limit() && self.earliest.is_none_or(|it| it <= time + self.tolerance + DELAY)
+    }
+
+    /// Takes in the time of another node.
+    pub(super) fn hear(&mut self, name: &str, told: Told) {
+        self.told.insert(name.to_owned(), told);
+    }
+
+    pub(super) fn keep_words_of(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.told.retain(|name, _| is_kept(name));
+    }
+
+    /// Returns the words of `others`, and the number of them that are a majority with this node.
+    fn words(&self, others: &[String]) -> (Vec<Told>, usize) {
+        let words = others.iter().filter_map(|name| self.told.get(name).copied());
+        (words.collect(), others.len().div_ceil(2))
+    }
+
+    /// Sets the limit by the words of the other voters.
+    pub(super) fn count(&mut self, others: &[String]) {
+        let (mut words, needed) = self.words(others);
+        words.sort_by_key(|told| std::cmp::Reverse(told.time));
+        self.earliest = words.last().map(|told| told.time);
+        self.confirmed = needed.checked_sub(1).map(|at| words.get(at).map_or(0, |told| told.time));
+    }
+
+    /// Takes the time of the voters, if their words keep refuting this node's. Call it after each
+    /// word. A single one may have been on its way for long.
+    pub(super) fn give_in(&mut self, now: Clocks, offset: i64) {
+        let own = now.steady + self.ahead;
+        let is_beyond = own > self.limit();
+        // One voter that is ahead may be wrong itself, unless the cluster time agrees with it.
+        if !is_beyond && !self.allows(own) && self.allows(now.cluster + offset) {
+            return self.reset(now, offset);
+        }
+        let confirmed = self.confirmed.filter(|time| is_beyond && *time > 0);
+        self.refuted = confirmed.map(|_| self.refuted.unwrap_or(now.steady));
+        if let Some((time, since)) = confirmed.zip(self.refuted)
+            && now.steady - since >= DELAY
+        {
+            self.ahead = time - now.steady;
+            self.refuted = None;
+        }
+    }
+
+    /// Returns the offset that the leader should log in place of `logged`, if most voters have it.
+    pub(super) fn agreed_offset(&self, own: Told, logged: i64, others: &[String]) -> Option<i64> {
+        let is_own = |offset: i64| (offset - own.offset).abs() <= self.tolerance;
+        let (words, needed) = self.words(others);
+        let agreeing = words.iter().filter(|told| is_own(told.offset)).count();
+        let offset = if is_own(0) { 0 } else { own.offset };
+        (!is_own(logged) && agreeing >= needed).then_some(offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = 86_400_000;
+    const START: i64 = 1_000 * DAY;
+
+    /// The clocks after `passed` milliseconds, of which the cluster time has jumped by `jump`.
+    fn clocks(passed: i64, jump: i64) -> Clocks {
+        Clocks { steady: START + passed, cluster: START + passed + jump }
+    }
+
+    fn others() -> [String; 2] {
+        ["b", "c"].map(str::to_owned)
+    }
+
+    #[test]
+    fn a_jump_of_all_clocks_becomes_the_offset_and_moves_no_time() {
+        for jump in [DAY, -DAY] {
+            let mut leader = Timeline::new(0);
+            let own = leader.read(clocks(100, jump), 0);
+            assert_eq!(own, Told { time: START + 100, offset: -jump });
+            assert_eq!(leader.agreed_offset(own, 0, &others()), None);
+            leader.hear("b", own);
+            assert_eq!(leader.agreed_offset(own, 0, &others()), Some(-jump));
+            assert_eq!(leader.read(clocks(ASTRAY * 2, jump), -jump).time, START + ASTRAY * 2);
+            let back = leader.read(clocks(ASTRAY * 3, 7), -jump);
+            leader.hear("c", back);
+            assert_eq!(back.time, START + ASTRAY * 3);
+            assert_eq!(leader.agreed_offset(back, -jump, &others()), Some(0));
+        }
+    }
+
+    #[test]
+    fn a_leader_whose_steady_clock_jumps_is_limited_and_takes_the_time_of_the_voters() {
+        let mut leader = Timeline::new(0);
+        for passed in [0, 500, 1_000] {
+            assert!(leader.read(clocks(DAY + passed, 0), 0).time > START + DAY - 1);
+            leader.hear("b", Told { time: START + passed, offset: 0 });
+            leader.count(&others());
+            assert_eq!(leader.limit(), START + passed + TOLERANCE + DELAY);
+            leader.give_in(clocks(DAY + passed, 0), 0);
+        }
+        assert_eq!(leader.read(clocks(DAY + 1_100, -DAY), 0).time, START + 1_100);
+    }
+
+    #[test]
+    fn a_leader_whose_steady_clock_has_stood_still_uses_no_time_until_it_has_the_voters() {
+        let mut leader = Timeline::new(0);
+        let woken = clocks(0, 60_000);
+        let own = leader.read(woken, 0).time;
+        leader.hear("b", Told { time: START + 60_000, offset: 0 });
+        leader.count(&others());
+        assert!(!leader.allows(own));
+        leader.give_in(woken, 0);
+        assert_eq!(leader.read(woken, 0).time, START + 60_000);
+    }
+
+    #[test]
+    fn a_node_gives_up_an_offset_that_nobody_logs() {
+        let mut node = Timeline::new(0);
+        assert_eq!(node.read(clocks(0, DAY), 0).offset, -DAY);
+        assert_eq!(node.read(clocks(ASTRAY, DAY), 0).offset, 0);
+    }
+
+    #[test]
+    fn a_log_that_is_ahead_goes_on_at_full_speed() {
+        let mut node = Timeline::new(0);
+        node.note_entry(START + DAY);
+        for passed in [0, ASTRAY, 5 * ASTRAY] {
+            assert_eq!(node.read(clocks(passed, 0), 0).time, START + DAY + passed);
+        }
+    }
+}
