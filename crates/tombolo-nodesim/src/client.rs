@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
 use crate::story::{self, at, fail, mention, see};
-use crate::verdict::{Known, Promise, Sight};
+use crate::verdict::{Promise, Sight};
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,7 +10,6 @@ use tokio::time::timeout;
 use tombolo_cli::client::{Batch, Reply};
 use tombolo_platform::Platform;
 use tombolo_platform::net::Stream;
-use tombolo_world::disk::Health;
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
@@ -114,7 +113,7 @@ impl Client {
         let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
         let shown = || format!("{} to {} at {}", show(batch.bytes()), self.node.name(), at(began));
         if ended.is_err() && self.patience >= BOUND {
-            self.note_silence(stretch, &shown()).await;
+            self.note_silence(stretch, &shown());
         }
         let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
         outcomes.resize(batch.count(), Err(Miss::Uncertain("no reply".to_owned())));
@@ -123,10 +122,9 @@ impl Client {
     }
 
     /// Ends the run for a request without a reply, unless its process has not run all the time.
-    async fn note_silence(&self, stretch: Option<usize>, request: &str) {
+    fn note_silence(&self, stretch: Option<usize>, request: &str) {
         if stretch.is_some() && stretch == self.process.stretch() {
-            let known = Box::pin(held_by_disk(self.cluster, self.node)).await;
-            fail(Promise::BoundedTime, known, format!("no reply to {request}"));
+            fail(Promise::BoundedTime, format!("no reply to {request}"));
         }
     }
 
@@ -202,20 +200,6 @@ pub async fn master(cluster: &'static Cluster, node: &'static Node) -> Option<&'
     cluster.members().into_iter().find(|node| node.machine.ip.to_string() == host)
 }
 
-/// Returns the known failure, if a hanging disk that the requests of `node` need explains a wait.
-pub async fn held_by_disk(cluster: &'static Cluster, node: &'static Node) -> Option<Known> {
-    let members = cluster.members();
-    let hanging = members.iter().find(|it| it.machine.disk.health() == Health::Hanging)?;
-    let is_spare = cluster.faults.get() == 1 && members.len() >= 3 && hanging.name() != node.name();
-    if is_spare && let Ok(mut client) = Client::connect(cluster, node).await {
-        client.patience = CONNECTS_WITHIN;
-        let status = client.ask("TOMBOLO STATUS").await.ok()?;
-        let leader = text(field(field(&status, "strict"), "leader"));
-        return (leader == hanging.name()).then_some(Known::HangingDisk);
-    }
-    Some(Known::HangingDisk)
-}
-
 /// Sends a request of HTTP. Returns the body of the answer, if its status is 200.
 pub async fn http(
     cluster: &'static Cluster,
@@ -240,7 +224,7 @@ pub async fn http(
     // A restore waits up to 30 s for the other nodes.
     let ended = timeout(2 * BOUND, exchange).await;
     if ended.is_err() {
-        client.note_silence(stretch, &format!("{request} to {}", node.name())).await;
+        client.note_silence(stretch, &format!("{request} to {}", node.name()));
     }
     let is_whole = matches!(ended, Ok(Ok(_)));
     match answer.windows(4).position(|bytes| bytes == b"\r\n\r\n") {

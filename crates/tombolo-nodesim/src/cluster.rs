@@ -38,8 +38,6 @@ pub struct Cluster {
     /// While the cluster is whole: the time from which on writers wait for all nodes, and the
     /// ordered database as one Redis.
     whole: Cell<Option<(Duration, &'static Database)>>,
-    /// Number of faults that last.
-    pub faults: Cell<usize>,
     /// The largest jump of a clock so far.
     pub jumped: Cell<Duration>,
     /// The time until which the clients do not pause.
@@ -54,6 +52,7 @@ pub struct Cluster {
 pub struct Node {
     pub machine: &'static Machine,
     pub has_disk: bool,
+    pub zone: Option<&'static str>,
     /// False once the node was removed for good.
     pub is_member: Cell<bool>,
     /// Number of faults that keep the supervisor from starting the node.
@@ -96,7 +95,6 @@ impl Cluster {
             nodes: RefCell::default(),
             databases: RefCell::default(),
             whole: Cell::new(None),
-            faults: Cell::new(0),
             jumped: Cell::default(),
             rush_ends: Cell::default(),
             rush_begins: Notify::new(),
@@ -144,6 +142,7 @@ impl Cluster {
         let node = Box::leak(Box::new(Node {
             machine: Machine::add(number, self.plan.flush).await,
             has_disk,
+            zone: self.plan.has_zones.then(|| ["eu/a", "eu/b", "us"][usize::from(number % 3)]),
             is_member: Cell::new(true),
             held_down: Cell::new(0),
             started: Cell::default(),
@@ -151,6 +150,15 @@ impl Cluster {
         }));
         self.nodes.borrow_mut().push(node);
         node
+    }
+
+    /// Returns true if the strict tables must follow no jump of a clock. A process that starts
+    /// after one cannot know of it, and two nodes cannot tell whose clock has jumped.
+    pub fn keeps_strict_time(&self) -> bool {
+        let nodes = self.nodes.borrow();
+        !self.plan.is_old
+            && nodes.len() != 2
+            && nodes.iter().all(|it| it.started.get() < 2 * RESTART)
     }
 
     /// Makes all clients busy for a while, so that the next fault meets requests on their way.
@@ -223,6 +231,9 @@ impl Cluster {
         }
         if self.plan.expects {
             line += &format!(" --expect {}", members.len());
+        }
+        if let Some(zone) = node.zone {
+            line += &format!(" --zone {zone}");
         }
         if self.plan.has_secret {
             line += " --secret 0f3a9c51d27e4b86a1c07d59e3f2b648";

@@ -1,10 +1,10 @@
 //! The command line: plays many seeds on all cores, or one seed with all that happens in it.
 
-use crate::verdict::{Action, Failure, Known, Promise, Report, Sight};
+use crate::verdict::{Action, Failure, Promise, Report, Sight};
 use crate::{director, story};
 use clap::Parser;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, ExitCode, Stdio};
@@ -15,12 +15,6 @@ use tracing_subscriber::filter::Targets;
 
 /// Number of seeds from which on every action and every rare event must have happened.
 const ENOUGH: u64 = 500;
-
-/// Number of seeds that may meet a known failure, beside a fifth of all.
-const MOST_KNOWN: u64 = 5;
-
-/// Number of seeds that are printed for each kind of failure.
-const SEEDS: usize = 5;
 
 /// Real time for which the simulated time may stand still.
 const STUCK: Duration = Duration::from_secs(60);
@@ -91,7 +85,7 @@ fn play(seed: u64, log: Option<Targets>) -> ! {
         let before = tombolo_world::now();
         thread::sleep(STUCK);
         if tombolo_world::now() == before {
-            story::fail(Promise::Ends, None, "a task spins, or waits for a lock for ever");
+            story::fail(Promise::Ends, "a task spins, or waits for a lock for ever");
         }
     }
 }
@@ -114,7 +108,7 @@ fn report_of(seed: u64, log: Option<&str>) -> Report {
     let status = child.wait().expect("the process was started");
     report.unwrap_or_else(|| {
         let text = format!("the process has ended with {status}");
-        let failure = Failure { promise: Promise::NoPanic, text, known: None, story: Vec::new() };
+        let failure = Failure { promise: Promise::NoPanic, text, story: Vec::new() };
         Report { failure: Some(failure), ..Report::default() }
     })
 }
@@ -133,7 +127,6 @@ fn show(seed: u64, failure: &Failure) {
     println!("\nthe story of seed {seed}:");
     failure.story.iter().for_each(|line| println!("{line}"));
     println!("VIOLATION of \"{}\": {}", failure.promise.text(), failure.text);
-    failure.known.inspect(|known| println!("this is the known failure {known:?}"));
     println!("replay: cargo xtask simulate --nodes --seed {seed}");
 }
 
@@ -142,7 +135,6 @@ fn show(seed: u64, failure: &Failure) {
 struct Totals {
     seeds: u64,
     sums: Report,
-    known: BTreeMap<Known, BTreeSet<u64>>,
     failed: BTreeMap<u64, Failure>,
 }
 
@@ -184,17 +176,8 @@ impl Totals {
         report.sights.iter().for_each(|(it, n)| *self.sums.sights.entry(*it).or_default() += n);
         let Some(failure) = report.failure else { return };
         // A long run may be ended before its summary.
-        let promise = failure.promise.text();
-        match failure.known {
-            Some(known) => {
-                println!("seed {seed} meets {known:?}: {promise}: {:.200}", failure.text);
-                self.known.entry(known).or_default().insert(seed);
-            }
-            None => {
-                println!("seed {seed} fails: {promise}: {:.200}", failure.text);
-                self.failed.insert(seed, failure);
-            }
-        }
+        println!("seed {seed} fails: {}: {:.200}", failure.promise.text(), failure.text);
+        self.failed.insert(seed, failure);
     }
 
     /// Prints the summary. Returns true if the run has passed.
@@ -204,11 +187,6 @@ impl Totals {
         println!("digest of all bytes: {digest:016x}");
         let mut missing = counts("done", Action::ALL, actions);
         missing.extend(counts("seen", Sight::ALL, sights));
-        for known in Known::ALL {
-            let Some(seeds) = self.known.get(known) else { continue };
-            let first: Vec<_> = seeds.iter().take(SEEDS).collect();
-            println!("known failure {known:?}: {} seeds, first {first:?}", seeds.len());
-        }
         if let Some((seed, failure)) = self.failed.first_key_value() {
             show(*seed, failure);
             println!("{} violations", self.failed.len());
@@ -217,12 +195,6 @@ impl Totals {
         // A run proves nothing about an event that never happened.
         if self.seeds >= ENOUGH && !missing.is_empty() {
             println!("FAILED: this never happened: {}", missing.join(", "));
-            return false;
-        }
-        // A seed ends at a known failure. So a new fault that passes for one could end them all.
-        let known = self.known.values().map(BTreeSet::len).sum::<usize>() as u64;
-        if known > MOST_KNOWN + self.seeds / 5 {
-            println!("FAILED: {known} seeds meet known failures, and about a tenth is usual");
             return false;
         }
         println!("0 violations");

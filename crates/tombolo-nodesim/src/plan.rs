@@ -37,8 +37,10 @@ pub struct Plan {
     pub clients: usize,
     /// True if the clients prefer the databases that merge, and else the strict ones.
     pub prefers_merging: bool,
-    /// True if the operator may also take steps after which a known fault stops the cluster.
-    pub is_daring: bool,
+    /// True if the nodes stand in three zones, by turns.
+    pub has_zones: bool,
+    /// True if the cluster begins at the protocol level of the release before.
+    pub is_old: bool,
     /// Length of a step. No packet is faster.
     pub tick: Duration,
     /// Longest time that a packet takes.
@@ -66,6 +68,8 @@ impl Plan {
         actions.extend((is_about_tables && percent(30)).then_some(&Action::Failovers));
         let prefers_merging = !is_about_tables && percent(35);
         actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
+        let is_old = percent(12) || actions.contains(&&Action::FinishUpgrade);
+        actions.extend(is_old.then_some(&Action::FinishUpgrade));
         Plan {
             nodes,
             disks: if percent(15) { nodes.min(3) } else { nodes },
@@ -76,7 +80,8 @@ impl Plan {
             has_ballast: !is_about_tables && percent(15),
             clients: one_of([4, 8, 12]),
             prefers_merging,
-            is_daring: percent(20),
+            has_zones: percent(30),
+            is_old,
             tick: Duration::from_millis(one_of([1, 2, 5, 5, 10, 10, 10, 10, 10, 10])),
             delay: Duration::from_millis(one_of([1, 1, 10, 40])),
             flush: Duration::from_millis(one_of([0, 0, 0, 30])),

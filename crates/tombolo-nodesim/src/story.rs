@@ -1,6 +1,6 @@
 //! The story of a run, and its end.
 
-use crate::verdict::{Action, Failure, Known, Promise, Report, Sight};
+use crate::verdict::{Action, Failure, Promise, Report, Sight};
 use parking_lot::Mutex;
 use std::fmt::{self, Display, Write as _};
 use std::sync::LazyLock;
@@ -20,7 +20,7 @@ const WARNINGS: usize = 12;
 const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
 /// Parts of log lines that show rare events.
-const SIGNS: [(&str, Sight); 7] = [
+const SIGNS: [(&str, Sight); 10] = [
     ("the voters of the strict tables change", Sight::VotersChanged),
     ("installing the leader's snapshot", Sight::SnapshotInstalled),
     ("has a torn end", Sight::TornEnd),
@@ -28,6 +28,9 @@ const SIGNS: [(&str, Sight); 7] = [
     ("this process has stood still", Sight::StallNoticed),
     ("the Sentinel's master is", Sight::MasterChanged),
     ("does not vote", Sight::DiskGivenUp),
+    ("can be used again", Sight::DiskTakenUp),
+    ("an operator has removed this node", Sight::NodeRemoved),
+    ("gives way to the strict table", Sight::Shadowed),
 ];
 
 #[derive(Default)]
@@ -48,7 +51,7 @@ pub fn begin(log: Option<Targets>) {
     tracing_subscriber::registry().with(log.unwrap_or(usual)).with(Logs).init();
     std::panic::set_hook(Box::new(|panic| {
         let place = Process::running().map_or("the simulator", |process| &process.machine.name);
-        fail(Promise::NoPanic, None, format!("{place} {panic}"));
+        fail(Promise::NoPanic, format!("{place} {panic}"));
     }));
 }
 
@@ -91,7 +94,7 @@ pub fn count_request() {
 }
 
 /// Ends the run with a broken promise.
-pub fn fail(promise: Promise, known: Option<Known>, text: impl Display) -> ! {
+pub fn fail(promise: Promise, text: impl Display) -> ! {
     let text = text.to_string();
     let mut story = STORY.lock();
     let mut earlier = story.lines.iter().filter(|(is_director, _)| !is_director).count();
@@ -100,7 +103,7 @@ pub fn fail(promise: Promise, known: Option<Known>, text: impl Display) -> ! {
         *is_director || earlier < WARNINGS
     });
     let lines = story.lines.drain(..).map(|(_, line)| line).collect();
-    story.report.failure = Some(Failure { promise, text, known, story: lines });
+    story.report.failure = Some(Failure { promise, text, story: lines });
     drop(story);
     end()
 }

@@ -53,7 +53,9 @@ impl Promise {
             Promise::JobsOnce => "each job goes to one worker",
             Promise::NothingLost => "an acknowledged write stays",
             Promise::DeletesStay => "an acknowledged delete stays",
-            Promise::TablesStay => "an acknowledged create, alter or drop stays",
+            Promise::TablesStay => {
+                "an acknowledged create, alter or drop stays, and a refused one is void"
+            }
             Promise::Convergence => "all nodes converge",
             Promise::BoundedTime => "every request ends in bounded time",
             Promise::Serves => "a healthy majority serves",
@@ -65,30 +67,6 @@ impl Promise {
             Promise::NoPanic => "nothing panics",
             Promise::Ends => "the run ends",
         }
-    }
-}
-
-listed! {
-    /// A fault of Tombolo that is not mended yet. A run that meets one ends there, and does not
-    /// fail. `docs/reliability.md` has their seeds.
-    Known {
-        /// A strict table that is created while a node is away shares its number, or its name, with
-        /// another.
-        CreateInSplit,
-        /// A crash undoes a drop or an alteration of a strict table.
-        ChangeLostInCrash,
-        /// An alteration of a strict table loses to an earlier one that its node has not heard of.
-        AlterOvertaken,
-        /// A drop without a majority destroys a strict table.
-        DropByMinority,
-        /// Two tables of one name, of which one is strict, stop all strict tables.
-        RefusedCreate,
-        /// The voters do not follow when machines are replaced or removed.
-        VotersLost,
-        /// The Sentinels name a node that has no leader of the strict tables.
-        SentinelWithoutLeader,
-        /// Calls hang as long as a disk does.
-        HangingDisk,
     }
 }
 
@@ -122,6 +100,8 @@ listed! {
         AddNode,
         RemoveNode,
         ReplaceMachines,
+        MoveCluster,
+        FinishUpgrade,
         ChangeTables,
         ChangeMergingTable,
         Restore,
@@ -153,6 +133,9 @@ listed! {
         StallNoticed,
         MasterChanged,
         DiskGivenUp,
+        DiskTakenUp,
+        Shadowed,
+        NodeRemoved,
     }
 }
 
@@ -173,7 +156,6 @@ pub struct Report {
 pub struct Failure {
     pub promise: Promise,
     pub text: String,
-    pub known: Option<Known>,
     /// The director's steps, and the last warnings of the nodes.
     pub story: Vec<String>,
 }

@@ -15,9 +15,6 @@ use tombolo_world::network::{self, Cut};
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
-/// Time after the end of a fault within which the nodes have linked again.
-const LINKED_WITHIN: Duration = Duration::from_secs(8);
-
 pub enum Fault {
     /// A cut by its number, with its description.
     Cut(usize, String),
@@ -30,10 +27,6 @@ pub enum Fault {
 }
 
 impl Fault {
-    fn parts(&self) -> bool {
-        matches!(self, Fault::Cut(..) | Fault::Down(_) | Fault::Frozen(..))
-    }
-
     /// Returns true if the fault may keep a node from serving. Cuts are judged by their paths.
     pub fn harms(&self, node: &Node) -> bool {
         let is_it = |other: &&Node| other.name() == node.name();
@@ -47,11 +40,6 @@ impl Fault {
 }
 
 impl Director {
-    /// Returns true if nodes may not hear each other, because of a fault or just after one.
-    pub(super) fn is_apart(&self) -> bool {
-        self.faults.iter().any(Fault::parts) || now() < self.linked_by
-    }
-
     /// Injects a fault. Returns false if the cluster has no place for it now.
     pub(super) async fn inject(&mut self, action: Action) -> bool {
         let node = if percent(50) { self.leader().await } else { self.cluster.any_member() };
@@ -97,11 +85,7 @@ impl Director {
             _ => unreachable!("{action:?} is no fault"),
         };
         let Some(fault) = fault else { return false };
-        if matches!(fault, Fault::Down(_)) && !matches!(action, Action::Stop | Action::StopAll) {
-            self.tables.note_crash();
-        }
         self.faults.push(fault);
-        self.cluster.faults.set(self.faults.len());
         true
     }
 
@@ -146,11 +130,6 @@ impl Director {
     pub(super) async fn mend(&mut self, fault: Fault) {
         self.cluster.mending.notify_waiters();
         sleep(chance::millis(0..50)).await;
-        self.tables.note_mend();
-        if fault.parts() {
-            self.linked_by = now() + LINKED_WITHIN;
-        }
-        self.cluster.faults.set(self.faults.len());
         match fault {
             Fault::Cut(number, text) => {
                 tell(format_args!("mended: {text}"));
@@ -170,13 +149,8 @@ impl Director {
                 process.thaw();
             }
             Fault::Disk(node) => {
-                let health = std::mem::take(&mut *node.machine.disk.health.lock());
+                *node.machine.disk.health.lock() = Health::Sound;
                 tell_of(&[node], "the disk is repaired");
-                // As docs/consistency.md says. A node does not vote again by itself.
-                if matches!(health, Health::Failing | Health::Full) {
-                    tell_of(&[node], "restarted");
-                    node.machine.kill();
-                }
             }
             Fault::Clocks(nodes) => {
                 tell_of(&nodes, "the clock is set right");

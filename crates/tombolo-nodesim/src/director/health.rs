@@ -5,9 +5,9 @@ use super::{Director, seconds};
 use crate::client::{self, Client, Miss, Outcome, field, number, text};
 use crate::cluster::{Cluster, Node, names};
 use crate::story::{fail, see, tell};
-use crate::verdict::{Known, Promise, Sight};
+use crate::verdict::{Promise, Sight};
 use crate::work::Database;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -15,7 +15,8 @@ use tombolo_cli::client::Reply;
 use tombolo_world::disk::Health;
 use tombolo_world::{network, now};
 
-/// Time after the last fault within which the cluster must be whole. Replacing a voter takes 60 s.
+/// Time after the last fault within which the cluster must be whole. A voter may wait 60 s for its
+/// disk.
 const WHOLE_WITHIN: Duration = Duration::from_secs(100);
 
 /// Time for which nothing changes before a cluster with faults is judged.
@@ -25,7 +26,7 @@ const STILL: Duration = Duration::from_secs(25);
 const TASKS: (usize, usize) = (60, 15);
 
 /// A promise that does not hold at the moment.
-struct Lack(Promise, Option<Known>, String);
+struct Lack(Promise, String);
 
 /// The tables of a node, each with its declaration and its fingerprint.
 pub type Listing = BTreeMap<String, (String, String)>;
@@ -59,8 +60,29 @@ async fn voters(cluster: &'static Cluster, node: &'static Node) -> Outcome<Vec<(
     Ok(voters.map(|it| (text(field(it, "name")).to_owned(), is_set(it, "up"))).collect())
 }
 
+/// Returns true if the voters are all up, and survive as much as the nodes with a disk could: the
+/// loss of any of three zones, or else that of any minority.
+fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
+    let able = || members.iter().filter(|node| node.has_disk);
+    let zones: BTreeSet<_> = able().filter_map(|node| node.zone).collect();
+    let is_spare = |zone: &&str| {
+        let votes = |node: &&&Node| voters.iter().any(|(name, _)| name == node.name());
+        2 * able().filter(votes).filter(|node| node.zone == Some(zone)).count() < voters.len()
+    };
+    let nodes = able().count();
+    // The most failures that a set survives in which no zone has more voters than that.
+    let size = |zone: &&str| able().filter(|node| node.zone == Some(zone)).count();
+    let fits =
+        |spare: &usize| zones.iter().map(|it| size(it).min(*spare)).sum::<usize>() > 2 * spare;
+    let best = (1..=3).rev().find(fits).unwrap_or((nodes - 1) / 2);
+    voters.iter().all(|(_, is_up)| *is_up)
+        && voters.len() >= nodes.min(2)
+        && (voters.len() - 1) / 2 == best
+        && (zones.len() < 3 || zones.iter().all(is_spare))
+}
+
 fn unanswered(node: &Node) -> impl FnOnce(Miss) -> Lack {
-    move |miss| Lack(Promise::Serves, None, format!("{} answers {:?}", node.name(), miss.text()))
+    move |miss| Lack(Promise::Serves, format!("{} answers {:?}", node.name(), miss.text()))
 }
 
 impl Director {
@@ -73,18 +95,16 @@ impl Director {
         })
         .await;
         self.was_whole = now();
-        self.has_dared = false;
-        self.tables.note_whole();
         let doubt = self.breaks.checked_sub(2).map_or(0, |more| 60.min(2 << more.min(5)));
         self.cluster.begin_whole(now() + seconds(doubt));
     }
 
     async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Lack>) {
         let deadline = now() + WHOLE_WITHIN;
-        while let Err(Lack(promise, known, text)) = check(self).await {
+        while let Err(Lack(promise, text)) = check(self).await {
             if now() > deadline {
                 let text = format!("{} s after the last fault, {text}", WHOLE_WITHIN.as_secs());
-                fail(promise, known.or(self.cause_of(promise, &text).await), text);
+                fail(promise, text);
             }
             sleep(seconds(1)).await;
         }
@@ -98,13 +118,12 @@ impl Director {
                 served.map_err(unanswered(node)).map_err(|lack| lack.of(database))?;
             }
         }
-        let due = members.iter().filter(|node| node.has_disk).count().min(5);
         let is_alone = members.len() == 1;
-        for node in members {
+        for node in members.iter().copied() {
             let voters = voters(self.cluster, node).await.map_err(unanswered(node))?;
-            if voters.len() != due || voters.iter().any(|(_, is_up)| !is_up) {
-                let text = format!("{} has the voters {voters:?}, and {due} are due", node.name());
-                return Err(Lack(Promise::Voters, None, text));
+            if !are_enough(&voters, &members) {
+                let text = format!("{} has the voters {voters:?}", node.name());
+                return Err(Lack(Promise::Voters, text));
             }
             self.voters = voters.into_iter().map(|(name, _)| name).collect();
             let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await;
@@ -116,7 +135,7 @@ impl Director {
             {
                 let promise = if is_whole { Promise::Sentinel } else { Promise::Convergence };
                 let text = format!("{} is not whole, or names no master: {summary}", node.name());
-                return Err(Lack(promise, None, text));
+                return Err(Lack(promise, text));
             }
         }
         Ok(())
@@ -146,26 +165,18 @@ impl Director {
             self.check_still_node(node, *master).await;
             self.check_side(node).await;
         }
-        let Some((serving, ..)) = probed.iter().find(|(_, served, _)| served.is_ok()) else {
-            if let Some(majority) = self.healthy_majority().await {
-                let answers = probed.iter().map(|(node, served, _)| (node.name(), served));
-                let answers: Vec<_> = answers.collect();
-                let text = format!("{} are healthy and linked: {answers:?}", names(&majority));
-                let hanging = client::held_by_disk(cluster, majority[0]).await;
-                let known = hanging.or(self.cause_of(Promise::Serves, &text).await);
-                fail(Promise::Serves, known, text);
-            }
-            return;
-        };
-        see(Sight::ProbedMajority);
+        if probed.iter().any(|(_, served, _)| served.is_ok()) {
+            see(Sight::ProbedMajority);
+        } else if let Some(majority) = self.healthy_majority().await {
+            let answers: Vec<_> = probed.iter().map(|(node, it, _)| (node.name(), it)).collect();
+            let text = format!("{} are healthy and linked: {answers:?}", names(&majority));
+            fail(Promise::Serves, text);
+        }
         for (sentinel, _, master) in &probed {
             let is_master = |node: &Node| Some(node.name()) == master.map(Node::name);
             if let Some((master, Err(miss), _)) = probed.iter().find(|(node, ..)| is_master(node)) {
-                let known = self.cause_at_master(sentinel, master, miss.text()).await;
-                let [sentinel, master, serving] = [sentinel, master, serving].map(|it| it.name());
-                let answer = miss.text();
-                let text = format!("{sentinel} names {master}: {answer:?}. But {serving} serves");
-                fail(Promise::Sentinel, known, text);
+                let [sentinel, master] = [sentinel, master].map(|it| it.name());
+                fail(Promise::Sentinel, format!("{sentinel} names {master}: {:?}", miss.text()));
             }
         }
     }
@@ -184,26 +195,37 @@ impl Director {
             && let Err(miss) = serves(self.cluster, node, "2").await
             && !is_starting(miss.text())
         {
-            fail(Promise::SidesServe, None, format!("{} answers {:?}", node.name(), miss.text()));
+            fail(Promise::SidesServe, format!("{} answers {:?}", node.name(), miss.text()));
         }
     }
 
     /// Checks what a node says after its faults have lasted.
     async fn check_still_node(&self, node: &'static Node, master: Option<&Node>) {
+        let Ok(voters) = voters(self.cluster, node).await else { return };
+        // A node needs a leader, and that needs a majority of the voters.
+        let is_near =
+            |one: &Node, other: &Node| network::between(one.machine.ip, other.machine.ip).is_none();
         let members = self.cluster.members();
-        let is_near = |it: &&&Node| network::between(node.machine.ip, it.machine.ip).is_none();
-        let near = members.iter().filter(is_near).count();
-        let Ok(status) = client::ask(self.cluster, node, "TOMBOLO STATUS").await else { return };
-        // A node may have started alone, and one that has left is no member.
-        let is_counted = |member: &&Reply| text(field(member, "state")) != "left";
-        let counted = field(&status, "members").elements().iter().filter(is_counted).count();
-        if let Some(master) = master.filter(|_| 2 * near < counted.min(members.len())) {
+        let could_lead = |leader: &&Node| {
+            let votes = |it: &&&Node| voters.iter().any(|(name, _)| name == it.name());
+            let near = members.iter().filter(votes).filter(|it| it.runs() && is_near(leader, it));
+            votes(&leader)
+                && leader.runs()
+                && is_near(node, leader)
+                && 2 * near.count() > voters.len()
+        };
+        if let Some(master) = master.filter(|_| !members.iter().any(could_lead)) {
             let text = format!("{} has no majority, and names {}", node.name(), master.name());
-            fail(Promise::Sentinel, None, text);
+            fail(Promise::Sentinel, text);
         }
         if let Some(master) = master.filter(|it| !it.runs()) {
             let text = format!("{} names {}, which does not run", node.name(), master.name());
-            fail(Promise::Sentinel, None, text);
+            fail(Promise::Sentinel, text);
+        }
+        // A node that has neither a log nor a leader lists no voter.
+        let has_shrunk = (1..self.voters.len()).contains(&voters.len());
+        if has_shrunk && self.gone.is_empty() && !self.cluster.plan.has_zones {
+            fail(Promise::Voters, format!("by absence alone, {} has {voters:?}", node.name()));
         }
         let is_full = node.machine.disk.health() == Health::Full;
         if is_full
@@ -211,7 +233,7 @@ impl Director {
             && let Ok(later) = client::ask(self.cluster, node, "TOMBOLO STATUS").await
             && field(field(&later, "strict"), "alarms").elements().is_empty()
         {
-            fail(Promise::Alarm, None, format!("{} has a full disk, and no alarm", node.name()));
+            fail(Promise::Alarm, format!("{} has a full disk, and no alarm", node.name()));
         }
     }
 
@@ -252,7 +274,7 @@ impl Director {
                 let [one, other] = [members[0].name(), node.name()];
                 let [its, theirs] = [first.get(name), own.get(name)];
                 let text = format!("{name} is {its:?} on {one}, and {theirs:?} on {other}");
-                return Err(Lack(Promise::Convergence, self.tables.suspect(name), text));
+                return Err(Lack(Promise::Convergence, text));
             }
         }
         Ok(())
@@ -279,7 +301,7 @@ impl Director {
         for process in members.iter().filter_map(|node| node.machine.process()) {
             if process.tasks() > TASKS.0 + TASKS.1 * members.len() {
                 let text = format!("{} has {} tasks", process.machine.name, process.tasks());
-                return Err(Lack(Promise::Rest, None, text));
+                return Err(Lack(Promise::Rest, text));
             }
         }
         Ok(())
@@ -288,7 +310,7 @@ impl Director {
 
 impl Lack {
     fn of(self, database: &Database) -> Lack {
-        let text = format!("in database {} ({}) {}", database.selector, database.name, self.2);
-        Lack(self.0, database.suspect.get(), text)
+        let text = format!("in database {} ({}) {}", database.selector, database.name, self.1);
+        Lack(self.0, text)
     }
 }

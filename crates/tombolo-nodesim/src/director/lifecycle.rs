@@ -7,7 +7,8 @@ use super::health::serves;
 use super::{Director, seconds};
 use crate::client;
 use crate::cluster::{DATA_DIR, Node, tell_of};
-use crate::verdict::Action;
+use crate::story::fail;
+use crate::verdict::{Action, Promise};
 use std::path::Path;
 use tokio::time::sleep;
 use tombolo_platform::disk::Drive;
@@ -17,7 +18,44 @@ use tombolo_world::now;
 /// Largest number of members.
 const MOST: usize = 7;
 
+/// Gives a node the data directory of a cluster that the release before has begun.
+pub(super) fn make_old(node: &Node) {
+    let disk = node.machine.disk.drive.lock().clone().mount(|_, _| Ok(()));
+    let dir = Path::new(DATA_DIR);
+    let write = || {
+        disk.create_dir(dir, 0o700)?;
+        let mut file = disk.create(&dir.join("level"))?;
+        file.write_all(b"15\n")?;
+        file.sync()?;
+        disk.sync_dir(dir).and_then(|()| disk.sync_dir(Path::new("/")))
+    };
+    write().expect("the disk is new");
+}
+
 impl Director {
+    /// Asks a node to finish the upgrade. Faults may last meanwhile.
+    pub(super) async fn finish_upgrade(&mut self) -> bool {
+        let node = self.cluster.any_member();
+        let finish = "POST /api/v1/upgrade/finish";
+        let is_done = self.is_old && client::http(self.cluster, node, finish, &[]).await.is_ok();
+        if is_done {
+            tell_of(&[node], "the upgrade is finished");
+        }
+        is_done
+    }
+
+    /// Brings all nodes to the new level, unless they have it.
+    pub(super) async fn upgrade(&mut self) {
+        if self.is_old {
+            self.mend_all().await;
+            if !self.finish_upgrade().await {
+                fail(Promise::Serves, "a whole cluster cannot finish its upgrade");
+            }
+            self.is_old = false;
+            sleep(seconds(1)).await;
+        }
+    }
+
     /// Mends all faults, and returns a node whose disk the cluster can spare.
     async fn spare_disk(&mut self) -> Option<&'static Node> {
         self.mend_all().await;
@@ -107,16 +145,52 @@ impl Director {
         let members = self.cluster.members();
         let node = *chance::pick(&members).expect("a cluster has a member");
         let disks = members.iter().filter(|it| it.has_disk && it.name() != node.name()).count();
-        if disks < members.len().min(3) - 1 || disks == 0 {
+        if disks == 0 {
             return false;
         }
-        if disks == 1 {
-            if !self.cluster.plan.is_daring {
-                return false;
-            }
-            self.has_dared = true;
+        if disks > 1 && percent(40) {
+            self.retire(node, one_of([Action::Stop, Action::PowerCut])).await;
+        } else {
+            self.remove(node).await;
         }
-        self.retire(node, Action::Stop).await;
+        self.wait_until_whole().await;
+        true
+    }
+
+    async fn remove(&mut self, node: &'static Node) {
+        self.cluster.end_whole();
+        node.is_member.set(false);
+        let command = format!("TOMBOLO REMOVE {}", node.name());
+        let asked = self.cluster.any_member();
+        tell_of(&[asked], &command);
+        if let Err(miss) = client::ask(self.cluster, asked, &command).await {
+            fail(Promise::Voters, format!("{command}: {}", miss.text()));
+        }
+        // The nodes save their members in the background.
+        sleep(seconds(3)).await;
+        if node.has_disk {
+            self.cluster.start(node);
+            sleep(seconds(3)).await;
+        }
+        if node.machine.process().is_some() {
+            fail(Promise::Voters, format!("{} was removed, and runs", node.name()));
+        }
+    }
+
+    /// Adds as many nodes as there are, and stops the old ones together.
+    pub(super) async fn move_cluster(&mut self) -> bool {
+        self.mend_all().await;
+        let old = self.cluster.members();
+        if old.len() != 3 {
+            return false;
+        }
+        for _ in &old {
+            self.start_new_node().await;
+        }
+        sleep(seconds(3)).await;
+        end(Action::Stop, old.clone()).await;
+        old.iter().for_each(|node| node.is_member.set(false));
+        self.gone.extend(old);
         self.wait_until_whole().await;
         true
     }
@@ -128,10 +202,7 @@ impl Director {
         if old.len() >= MOST || self.voters.len() < 3 {
             return false;
         }
-        old.truncate(if self.cluster.plan.is_daring { 3 } else { one_of([1, 2]) });
-        if old.len() > 2 {
-            self.has_dared = true;
-        }
+        old.truncate(one_of([1, 2, 3, 5]));
         for node in old {
             self.start_new_node().await;
             sleep(seconds(15)).await;

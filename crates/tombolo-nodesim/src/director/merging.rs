@@ -81,7 +81,7 @@ impl Director {
             };
             if !holds {
                 let found = format!("{name} is {declaration:?}, with {keys:?} keys");
-                fail(Promise::TablesStay, None, format!("after {step:?} on {by}, {found}"));
+                fail(Promise::TablesStay, format!("after {step:?} on {by}, {found}"));
             }
         }
         Ok(())

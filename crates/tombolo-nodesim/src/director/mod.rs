@@ -2,7 +2,6 @@
 
 mod faults;
 mod health;
-mod known;
 mod lifecycle;
 mod merging;
 mod tables;
@@ -33,13 +32,11 @@ struct Director {
     voters: Vec<String>,
     /// The nodes that are gone for good, and not forgotten yet.
     gone: Vec<&'static Node>,
-    /// True from a step after which the voters may be lost, until the cluster is whole.
-    has_dared: bool,
+    /// True until the upgrade of a cluster that has begun at the level before is finished.
+    is_old: bool,
     /// The most times that a link may have broken. From two on, writers do not wait for the peer
     /// for a while, although the cluster is whole (`docs/failure-detection.md`).
     breaks: u32,
-    /// The time by which the nodes have linked again after the faults that have ended.
-    linked_by: Duration,
     /// The last time at which the cluster was found whole.
     was_whole: Duration,
     tables: Tables,
@@ -57,7 +54,10 @@ pub fn play() -> ! {
 async fn direct(plan: Plan, outside: &'static Process) {
     let cluster = Cluster::new(plan, outside);
     for number in 0..cluster.plan.nodes {
-        cluster.add(number < cluster.plan.disks).await;
+        let node = cluster.add(number < cluster.plan.disks).await;
+        if cluster.plan.is_old && node.has_disk {
+            lifecycle::make_old(node);
+        }
     }
     spawn_local(cluster.supervise());
     let mut director = Director {
@@ -65,9 +65,8 @@ async fn direct(plan: Plan, outside: &'static Process) {
         faults: Vec::new(),
         voters: Vec::new(),
         gone: Vec::new(),
-        has_dared: false,
+        is_old: cluster.plan.is_old,
         breaks: 0,
-        linked_by: Duration::ZERO,
         was_whole: Duration::ZERO,
         tables: Tables::default(),
         merging: Vec::new(),
@@ -91,6 +90,7 @@ async fn direct(plan: Plan, outside: &'static Process) {
         sleep(chance::millis(0..one_of([50, 1_000, 3_000, 8_000]))).await;
         director.step().await;
     }
+    director.upgrade().await;
     director.mend_all().await;
     sleep(seconds(2)).await;
     cluster.is_over.set(true);
@@ -117,7 +117,13 @@ impl Director {
             return self.mend(fault).await;
         }
         let action = *chance::pick(&self.cluster.plan.actions).expect("a plan has actions");
+        // The level before has weaker promises about these.
+        if matches!(action, Action::ChangeTables | Action::Restore | Action::RemoveNode) {
+            self.upgrade().await;
+        }
         let is_done = match action {
+            Action::FinishUpgrade => self.finish_upgrade().await,
+            Action::MoveCluster => self.move_cluster().await,
             Action::Failovers => self.fail_over().await,
             Action::LoseDisk => self.lose_disk().await,
             Action::FlipBit => self.flip_bit().await,

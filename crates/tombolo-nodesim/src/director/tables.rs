@@ -2,16 +2,16 @@
 
 use super::health::listing;
 use super::{Director, seconds};
-use crate::client::{self, Client, Outcome, text};
+use crate::client::{self, Client, Miss, Outcome, text};
 use crate::cluster::{Node, tell_of};
 use crate::story::{fail, see};
-use crate::verdict::{Action, Known, Promise, Sight};
+use crate::verdict::{Action, Promise, Sight};
 use crate::work::Database;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of, percent};
-use tombolo_world::now;
+use tombolo_world::{network, now};
 
 /// The databases of every run.
 const FIRST: [(u8, &str, &str); 3] =
@@ -21,9 +21,6 @@ const FIRST: [(u8, &str, &str); 3] =
 const RESTORED: u8 = 4;
 const CHANGED: u8 = 5;
 const DATABASES: u8 = 16;
-
-/// Time after a change within which a crash counts as its cause.
-const JUST_BEFORE: Duration = Duration::from_secs(3);
 
 /// The operator's knowledge of the tables that change.
 #[derive(Default)]
@@ -44,28 +41,19 @@ struct Table {
     /// The strict table of this name, from an acknowledged create until a drop is sent.
     strict: Option<&'static Database>,
     due: Due,
-    /// The time of the last create of a strict table, and of the change that is due.
-    created: Duration,
+    /// The time of the change that is due.
     changed: Duration,
-    /// The levels of the creates that may have made a table.
-    levels: BTreeSet<&'static str>,
-    was_created_apart: bool,
-    /// The limits that were set, each with the time until which a node may not have heard of it.
-    /// Those that the latest alteration must have known are left out.
-    limits: Vec<(u64, Duration)>,
-    /// True if the create of a strict table of this name has got `-TRYAGAIN`.
-    was_refused: bool,
-    /// True if a drop of the name said OK while nodes were apart.
-    was_dropped_in_fault: bool,
-    suspect: Option<Known>,
+    /// True if a create may have made an ordered table of this name.
+    has_namesake: bool,
 }
 
-/// The state that acknowledged changes of a strict table have promised.
-#[derive(Default, PartialEq, Debug)]
+/// The state of a strict table that acknowledged changes have promised. Refused ones leave it.
+#[derive(Clone, Copy, Default, PartialEq, Debug)]
 enum Due {
-    #[default]
     Unknown,
+    #[default]
     Gone,
+    There,
     Limit(u64),
 }
 
@@ -91,58 +79,12 @@ impl Tables {
         self.by_name.insert(name.clone(), Table { number, ..Table::default() });
         name
     }
-
-    pub fn suspect(&self, name: &str) -> Option<Known> {
-        self.by_name.get(name)?.suspect
-    }
-
-    /// Returns the names under which both levels were asked for, one while nodes were apart.
-    pub fn contested(&self) -> impl Iterator<Item = &String> {
-        let is_contested = |it: &Table| it.levels.len() > 1 && it.was_created_apart;
-        self.by_name.iter().filter(move |(_, it)| is_contested(it)).map(|(name, _)| name)
-    }
-
-    pub fn has_refused_create(&self) -> bool {
-        self.by_name.values().any(|table| table.was_refused)
-    }
-
-    /// Notes that a fault has ended, so that the drops beyond it may arrive.
-    pub fn note_mend(&mut self) {
-        for table in self.by_name.values_mut().filter(|it| it.was_dropped_in_fault) {
-            // A table that was created behind such a drop outlasts the drop of the majority.
-            let outlasts =
-                table.was_created_apart && table.suspect != Some(Known::ChangeLostInCrash);
-            if outlasts || table.strict.is_some() {
-                table.suspect(Known::DropByMinority);
-            }
-        }
-    }
-
-    /// Notes that the cluster is whole, so that no change is on its way.
-    pub fn note_whole(&mut self) {
-        for table in self.by_name.values_mut() {
-            table.was_dropped_in_fault = false;
-            table.limits.iter_mut().for_each(|(_, heard)| *heard = now().min(*heard));
-        }
-    }
-
-    /// Notes that processes have ended without a clean stop.
-    pub fn note_crash(&mut self) {
-        for table in self.by_name.values_mut().filter(|it| now() < it.changed + JUST_BEFORE) {
-            table.suspect = Some(Known::ChangeLostInCrash);
-            // The table of a drop that is undone takes the place of a new one.
-            if table.created > table.changed {
-                table.suspect(Known::ChangeLostInCrash);
-            }
-        }
-    }
 }
 
-impl Table {
-    fn suspect(&mut self, known: Known) {
-        self.suspect = Some(known);
-        self.strict.inspect(|database| database.suspect.set(Some(known)));
-    }
+/// Returns true if a command has been refused, and so must have no effect.
+fn is_refused(outcome: &Outcome<()>) -> bool {
+    matches!(outcome, Err(Miss::Refused(_)))
+        || outcome.as_ref().is_err_and(|it| it.text().starts_with("ERR"))
 }
 
 impl Director {
@@ -156,7 +98,7 @@ impl Director {
             for command in [create].into_iter().chain(alter) {
                 while let Err(miss) = client::ask(self.cluster, node, &command).await {
                     if now() > seconds(60) {
-                        fail(Promise::Serves, None, format!("{command}: {}", miss.text()));
+                        fail(Promise::Serves, format!("{command}: {}", miss.text()));
                     }
                     sleep(Duration::from_millis(300)).await;
                 }
@@ -168,7 +110,7 @@ impl Director {
 
     /// Sends a few commands about one table, each to any node.
     pub(super) async fn change_tables(&mut self) -> bool {
-        if self.cluster.plan.is_daring && self.faults.is_empty() && percent(30) {
+        if self.faults.is_empty() && percent(15) {
             return self.create_on_both_sides().await;
         }
         let name = &self.tables.some_name();
@@ -217,6 +159,9 @@ impl Director {
                 false => self.create_ordered(node, &name, &mut table).await,
             }
         }
+        if percent(40) {
+            self.drop(one_of([one, other]), &name, &mut table).await;
+        }
         self.tables.by_name.insert(name, table);
         self.mend_each().await;
         self.fail_over().await
@@ -245,36 +190,29 @@ impl Director {
     async fn create_strict(&mut self, node: &'static Node, name: &str, table: &mut Table) {
         let number = table.number;
         let index = number.map(|number| format!(" INDEX {number}")).unwrap_or_default();
-        table.due = Due::Unknown;
         let command = format!("TOMBOLO CREATE {name} CONSISTENCY strict{index}");
         let created = self.command(node, &command).await;
-        self.note_create(table, "strict", &created);
-        if let Err(miss) = &created
-            && !miss.text().starts_with("ERR")
-        {
-            table.was_refused |= miss.text().starts_with("TRYAGAIN");
+        if created.as_ref().is_err_and(|miss| !miss.text().starts_with("ERR")) {
             self.tables.refused = Some((node, name.to_owned()));
         }
         if created.is_ok() {
             see(Sight::StrictCreated);
             let database = Database::new(number, name, true);
+            database.has_namesake.set(table.has_namesake);
             self.cluster.databases.borrow_mut().push(database);
             table.strict = Some(database);
-            table.suspect = None;
-            table.created = now();
-            if self.is_apart() {
-                table.suspect(Known::CreateInSplit);
-            }
+            table.due = Due::There;
+            table.changed = now();
+        } else if !is_refused(&created) {
+            table.due = Due::Unknown;
         }
     }
 
     async fn create_ordered(&mut self, node: &'static Node, name: &str, table: &mut Table) {
-        if table.due == Due::Gone {
-            table.due = Due::Unknown;
-        }
+        table.strict.inspect(|database| database.has_namesake.set(true));
         let command = format!("TOMBOLO CREATE {name} CONSISTENCY ordered");
         let created = self.command(node, &command).await;
-        self.note_create(table, "ordered", &created);
+        table.has_namesake |= !is_refused(&created);
         if created.is_ok()
             && percent(80)
             && let Ok(mut client) = Client::connect(self.cluster, node).await
@@ -284,50 +222,57 @@ impl Director {
         }
     }
 
-    fn note_create(&self, table: &mut Table, level: &'static str, outcome: &Outcome<()>) {
-        if !outcome.as_ref().is_err_and(|miss| miss.text().starts_with("ERR")) {
-            table.levels.insert(level);
-            table.was_created_apart |= self.is_apart();
-        }
-    }
-
     async fn alter(&mut self, node: &'static Node, name: &str, table: &mut Table) {
         let limit = chance::within(1 << 30..1 << 31) | 1;
-        table.due = Due::Unknown;
         let is_strict = self.is_strict_on(node, name).await;
-        let command = format!("TOMBOLO ALTER {name} MAX_MEMORY {limit}");
-        if table.limits.iter().all(|(_, heard)| *heard <= now()) {
-            table.limits.clear();
-        }
-        let altered = self.command(node, &command).await;
-        let is_calm = self.faults.is_empty() && !self.is_apart();
-        let heard = if is_calm { now() + 2 * self.cluster.plan.delay } else { Duration::MAX };
-        table.limits.push((limit, heard));
+        let altered = self.command(node, &format!("TOMBOLO ALTER {name} MAX_MEMORY {limit}")).await;
         if altered.is_ok() && is_strict {
             see(Sight::StrictAltered);
             table.due = Due::Limit(limit);
             table.changed = now();
+        } else if !is_refused(&altered) {
+            table.due = Due::There;
         }
     }
 
     /// Drops what the node shows under the name. That may be another table than the strict one.
     async fn drop(&mut self, node: &'static Node, name: &str, table: &mut Table) {
-        let is_meant = self.is_strict_on(node, name).await || self.faults.is_empty();
-        let strict = table.strict.take_if(|_| is_meant);
+        let is_shown = self.is_strict_on(node, name).await;
+        // A node on a side without a majority cannot learn of the strict table meanwhile.
+        let has_majority = self.is_with_most_voters(node);
+        let is_meant = is_shown || has_majority;
+        let strict = table.strict.filter(|_| is_meant);
         strict.inspect(|database| database.has_ended.set(true));
-        table.due = Due::Unknown;
         let dropped = self.command(node, &format!("TOMBOLO DROP {name}")).await;
-        table.was_dropped_in_fault |= dropped.is_ok() && self.is_apart();
-        if dropped.is_ok() && !self.is_apart() {
-            table.levels.clear();
-            table.limits.clear();
-            table.was_created_apart = false;
+        if dropped.is_ok() && is_shown && !has_majority {
+            fail(Promise::TablesStay, format!("{} drops {name} without a majority", node.name()));
         }
-        if dropped.is_ok() && strict.is_some() {
-            see(Sight::StrictDropped);
-            table.due = Due::Gone;
+        if is_refused(&dropped) {
+            strict.inspect(|database| database.has_ended.set(false));
+        } else if is_meant {
+            let is_gone = dropped.is_ok()
+                && (is_shown && table.strict.is_some()
+                    || !table.has_namesake && (is_shown || !name.starts_with("db")));
+            table.due = if is_gone { Due::Gone } else { Due::Unknown };
             table.changed = now();
+            table.strict = None;
+            is_gone.then(|| see(Sight::StrictDropped));
         }
+    }
+
+    /// Returns true if the links lead from a node to enough nodes for a majority of the voters.
+    fn is_with_most_voters(&self, node: &'static Node) -> bool {
+        let members = self.cluster.members();
+        let mut side = vec![node];
+        for _ in &members {
+            let is_near = |one: &&Node| {
+                side.iter().any(|it| network::between(it.machine.ip, one.machine.ip).is_none())
+            };
+            side = members.iter().copied().filter(is_near).collect();
+        }
+        // Learners on this side may have taken the place of voters.
+        let is_able = |it: &&&Node| it.has_disk;
+        2 * side.iter().filter(is_able).count() > self.voters.len()
     }
 
     async fn is_strict_on(&self, node: &'static Node, name: &str) -> bool {
@@ -340,21 +285,18 @@ impl Director {
         let Ok(tables) = listing(self.cluster, self.cluster.members()[0]).await else { return };
         for (name, table) in &self.tables.by_name {
             let declaration = tables.get(name).map(|(declaration, _)| declaration);
-            let has = |limit: u64| declaration.is_some_and(|it| it.contains(&limit.to_string()));
+            let strict = declaration.filter(|it| it.contains("strict"));
+            // A late `SELECT 7` creates an ordered `db7`.
+            let may_merge = table.has_namesake || name.starts_with("db");
             let holds = match table.due {
                 Due::Unknown => true,
-                // A late `SELECT 7` creates an ordered `db7`.
-                Due::Gone => {
-                    declaration.is_none_or(|it| name.starts_with("db") && !it.contains("strict"))
-                }
-                Due::Limit(limit) => has(limit),
+                Due::Gone => strict.is_none() && (may_merge || declaration.is_none()),
+                Due::There => strict.is_some(),
+                Due::Limit(limit) => strict.is_some_and(|it| it.contains(&limit.to_string())),
             };
             if !holds {
                 let text = format!("{name} is {declaration:?}, and should be {:?}", table.due);
-                let is_overtaken =
-                    table.due != Due::Gone && table.limits.iter().any(|it| has(it.0));
-                let known = table.suspect.or(is_overtaken.then_some(Known::AlterOvertaken));
-                fail(Promise::TablesStay, known, text);
+                fail(Promise::TablesStay, text);
             }
         }
     }
@@ -366,11 +308,9 @@ impl Director {
         let restored = self.try_restore().await;
         tell_of(&[], &format!("a backup is restored: {:.200}", format!("{restored:?}")));
         match restored {
-            Ok([saved, found]) if saved != found && is_calm => fail(
-                Promise::NothingLost,
-                None,
-                format!("the backup had {saved}, and {found} is back"),
-            ),
+            Ok([saved, found]) if saved != found && is_calm => {
+                fail(Promise::NothingLost, format!("the backup had {saved}, and {found} is back"))
+            }
             restored => restored.is_ok(),
         }
     }

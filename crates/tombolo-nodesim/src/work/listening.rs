@@ -58,10 +58,10 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
         let pushed = subscriber.pushed(ARRIVES_WITHIN).await;
         match pushed.inspect_err(|_| see(Sight::SubscriberCutOff))? {
             Some(message) if number(&message.elements()[2]) == due => due += 1,
-            Some(other) => fail(Promise::Messages, None, format!("{way}: {other:?}, not {due}")),
+            Some(other) => fail(Promise::Messages, format!("{way}: {other:?}, not {due}")),
             None if publisher.process.has_ended() || subscriber.process.has_ended() => break,
             None if since.is_some() && since == cluster.whole_since() => {
-                fail(Promise::Messages, None, format!("{way}: {due} does not come"));
+                fail(Promise::Messages, format!("{way}: {due} does not come"));
             }
             None => {}
         }
@@ -100,7 +100,7 @@ async fn cache(cluster: &'static Cluster) -> Outcome<()> {
         reader.ask("PING").await?;
         let node = told.node.name();
         let text = format!("{node} has changed {key} of database {database}, and tells no cache");
-        fail(Promise::Messages, None, text);
+        fail(Promise::Messages, text);
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! A lock with a lease and a fencing token, by the recipe of `docs/consistency.md`.
 
 use super::{Database, next};
-use crate::client::{Client, Outcome, number};
+use crate::client::{Client, Miss, Outcome, number, text};
 use crate::cluster::Cluster;
 use crate::story::{at, see};
 use crate::verdict::{Promise, Sight};
@@ -42,8 +42,9 @@ impl Lock {
         match client.last_of(Batch::of(words)).await {
             Ok(Reply::Bulk(None)) => return,
             Ok(token) => {
-                // A clock that jumps may end a lease early, but cannot reorder anything.
-                let is_timed = !cluster.plan.has_clock_jumps();
+                // A clock that jumps may end some leases early, but cannot reorder anything.
+                let is_timed = !cluster.plan.has_clock_jumps()
+                    || database.is_strict() && cluster.keeps_strict_time();
                 let until = if is_timed { began + LEASE - DRIFT } else { began };
                 let text = format!("{} gave the lock at {}", client.node.name(), at(now()));
                 let token = number(&token);
@@ -97,4 +98,23 @@ pub async fn check_expiry(
             database.broken(Promise::Expiry, text);
         }
     }
+}
+
+/// Checks that a strict table takes an absolute expiry by the right time, whatever the clocks have
+/// done before.
+pub async fn check_absolute_expiry(database: &Database, client: &mut Client) -> Outcome<()> {
+    if !database.is_strict() {
+        return Ok(());
+    }
+    let began = now();
+    client.select(0).await?;
+    let seconds: i64 = text(&client.ask("TIME").await?.elements()[0]).parse().expect("a number");
+    client.select(&database.selector).await?;
+    client.ask(&format!("SET lease 1 EXAT {}", seconds + 60)).await?;
+    let left = number(&client.ask("TTL lease").await?) as i64;
+    if (left - 60).abs() > (2 * DRIFT + now() - began).as_secs() as i64 {
+        let text = format!("{} gives a lease of a minute {left} s", client.node.name());
+        return Err(Miss::Refused(text));
+    }
+    Ok(())
 }

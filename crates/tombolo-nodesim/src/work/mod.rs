@@ -7,10 +7,10 @@ mod lock;
 mod merging;
 mod queue;
 
-use crate::client::{self, BOUND, Client, Outcome};
+use crate::client::{self, BOUND, Client, Outcome, field, text};
 use crate::cluster::{Cluster, Node};
 use crate::story;
-use crate::verdict::{Known, Promise};
+use crate::verdict::Promise;
 use journal::Journal;
 use ledger::{Ledger, Reads};
 use lock::Lock;
@@ -34,8 +34,8 @@ pub struct Database {
     pub name: String,
     /// True once no promise holds, as from the moment at which an operator sends a drop.
     pub has_ended: Cell<bool>,
-    /// The known fault that what the operator did may have brought about.
-    pub suspect: Cell<Option<Known>>,
+    /// True if a node that does not know this strict table may have another of its name.
+    pub has_namesake: Cell<bool>,
     content: Content,
 }
 
@@ -80,7 +80,7 @@ impl Database {
             id,
             name: name.to_owned(),
             has_ended: Cell::new(false),
-            suspect: Cell::new(None),
+            has_namesake: Cell::new(false),
             content,
         }))
     }
@@ -89,8 +89,25 @@ impl Database {
     pub fn broken(&self, promise: Promise, text: impl Display) {
         if !self.has_ended.get() {
             let text = format!("database {} ({}): {text}", self.selector, self.name);
-            story::fail(promise, self.suspect.get(), text);
+            story::fail(promise, text);
         }
+    }
+
+    /// Selects the database. Only a number is promised to lead to no other table.
+    async fn select(&self, client: &mut Client) -> Option<()> {
+        client.select(&self.selector).await.ok()?;
+        if self.has_namesake.get() && self.selector == self.name {
+            let tables = client.ask("TOMBOLO TABLES").await.ok()?;
+            let table = tables.elements().iter().find(|it| text(field(it, "name")) == self.name)?;
+            text(field(table, "declaration")).contains("strict").then_some(())?;
+            client.select(&self.selector).await.ok()?;
+        }
+        Some(())
+    }
+
+    fn is_strict(&self) -> bool {
+        let Content::OneOrder { ledgers, .. } = &self.content else { return false };
+        matches!(ledgers[0].reads, Reads::Linearizable)
     }
 
     async fn step(&self, cluster: &Cluster, client: &mut Client) {
@@ -125,6 +142,7 @@ impl Database {
                     _ => Duration::ZERO,
                 };
                 lock::check_expiry(self, client, runs_from).await?;
+                lock::check_absolute_expiry(self, client).await?;
                 queue.check_end(self, client).await
             }
         }
@@ -158,7 +176,7 @@ async fn visit_a_database(cluster: &'static Cluster, client: &mut Client, thinks
     let preferred = databases[usize::from(cluster.plan.prefers_merging)];
     databases.extend([preferred, preferred, databases[databases.len() - 1]]);
     let database = chance::pick(databases).expect("the first databases stay");
-    if !client.is_open() || client.select(&database.selector).await.is_err() {
+    if !client.is_open() || database.select(client).await.is_none() {
         return;
     }
     for _ in 0..chance::within(1..20) {

@@ -17,9 +17,9 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a round of an old reign is applied",
-        file: "tombolo/src/strict/host.rs",
-        right: "reign != self.reign.borrow().id",
-        wrong: "false",
+        file: "tombolo/src/strict/applying.rs",
+        right: "reign == self.reign.borrow().id",
+        wrong: "reign | 1 != 0",
     },
     Planted {
         name: "a follower reads before it has caught up with its barrier",
@@ -28,10 +28,10 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "self.answer(number, reply, 0)",
     },
     Planted {
-        name: "strict time stands still after a clock was ahead",
-        file: "tombolo/src/shared/parts/time.rs",
-        right: "logged.plus(passed / 2)",
-        wrong: "logged",
+        name: "strict time follows a jump of the clocks",
+        file: "tombolo/src/strict/timeline.rs",
+        right: "(own - agreed).abs() <= self.tolerance || is_over",
+        wrong: "true",
     },
     Planted {
         name: "the next blocked client is not woken when the first leaves",
@@ -89,27 +89,27 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that lost its disk keeps its seat",
-        file: "tombolo-raft/src/manager.rs",
+        file: "tombolo-raft/src/manager/state.rs",
         right: "Standing { seat: random(), can_vote: dir.is_some(), ..Standing::default() }",
         wrong: "Standing { seat: xxhash_rust::xxh3::xxh3_64(self.name.as_bytes()), \
                 can_vote: dir.is_some(), ..Standing::default() }",
     },
     Planted {
         name: "a minority founds a group",
-        file: "tombolo-raft/src/manager.rs",
+        file: "tombolo-raft/src/manager/state.rs",
         right: "self.around.expected.saturating_sub(abstaining).max(1)",
         wrong: "self.present.len() + 1",
     },
     Planted {
         name: "a leader without a majority is still offered to requests",
-        file: "tombolo-raft/src/manager.rs",
+        file: "tombolo-raft/src/manager/state.rs",
         right: "is_alone || is_fresh",
         wrong: "true",
     },
     Planted {
         name: "a voter that is gone is never replaced",
-        file: "tombolo-raft/src/rules.rs",
-        right: "member.absent >= ABSENCE || present.contains_key(&member.name)",
+        file: "tombolo-raft/src/manager/seating.rs",
+        right: "is_settled || node.is_some() || self.around.ended.contains(name)",
         wrong: "false",
     },
     Planted {
@@ -150,9 +150,9 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a strict table gets a number while a member is away",
-        file: "tombolo-server/src/resp/numbering.rs",
-        right: "is_strict && self.table_name(database) != name",
-        wrong: "false",
+        file: "tombolo-server/src/strict.rs",
+        right: "node.admin().is_kept_strict(number)",
+        wrong: "true",
     },
     Planted {
         name: "a new file gets its name without a flush of its content",
@@ -247,7 +247,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new link begins no new reign",
-        file: "tombolo-raft/src/manager.rs",
+        file: "tombolo-raft/src/manager/publishing.rs",
         right: "Some([metrics.current_term ^ metrics.id, self.linked.1])",
         wrong: "Some([metrics.current_term ^ metrics.id, 0])",
     },
