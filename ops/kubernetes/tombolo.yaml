@@ -6,6 +6,8 @@
 #   kubectl apply -f tombolo.yaml
 #
 # Redis clients connect to tombolo:7379, browsers to tombolo:7380.
+#
+# Before you lower `replicas`, see "Scaling" in docs/installing.md.
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -13,8 +15,20 @@ metadata:
   name: tombolo
 spec:
   maxUnavailable: 1
+  # Without a majority no pod is ready, and the default would block every drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: tombolo}
+---
+# The pods of this revision, for the chart's hook that removes surplus nodes.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: tombolo-pods
+data:
+  POD_0: remove
+  POD_1: remove
+  POD_2: remove
 ---
 apiVersion: v1
 kind: Service
@@ -52,6 +66,7 @@ spec:
   # pod at a time, and waits until that is ready.
   podManagementPolicy: Parallel
   minReadySeconds: 5
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector:
     matchLabels: {app: tombolo}
   template:
@@ -72,6 +87,13 @@ spec:
         fsGroup: 7381
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # `DoNotSchedule` would refuse every machine that has no zone.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: tombolo}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -93,6 +115,12 @@ spec:
             - {name: TOMBOLO_EXPECT, value: "3"}
             - {name: TOMBOLO_LISTEN, value: "0.0.0.0:7381"}
             - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).tombolo-nodes:7381"}
+            # Kubernetes 1.35 copies these labels from the machine. A missing label is empty.
+            - name: REGION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/region']"}}
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - {name: TOMBOLO_ZONE, value: "$(REGION)/$(ZONE)"}
             # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET
@@ -106,8 +134,9 @@ spec:
             httpGet: {path: /health, port: http, scheme: HTTP}
             periodSeconds: 2
             failureThreshold: 450
+          # In a split, the Service keeps only the side with the majority.
           readinessProbe:
-            httpGet: {path: /ready, port: http, scheme: HTTP}
+            httpGet: {path: "/ready?majority", port: http, scheme: HTTP}
             periodSeconds: 2
           livenessProbe:
             httpGet: {path: /health, port: http, scheme: HTTP}

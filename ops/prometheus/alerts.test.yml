@@ -48,6 +48,43 @@ tests:
             exp_annotations:
               summary: n1 serves nobody
               runbook: docs/alerts.md#tombolonotready
+  - name: TomboloNotServing
+    interval: 1m
+    input_series:
+      - series: 'tombolo_serving{job="tombolo", instance="n1"}'
+        values: '0x9'
+      - series: 'tombolo_ready{job="tombolo", instance="n1"}'
+        values: '1x9'
+      - series: 'tombolo_verdict{job="tombolo", instance="n1", verdict="split"}'
+        values: '0x9'
+      - series: 'tombolo_serving{job="tombolo", instance="n2"}'
+        values: '1x9'
+      - series: 'tombolo_serving{job="tombolo", instance="n3"}'
+        values: '0x9'
+      - series: 'tombolo_ready{job="tombolo", instance="n3"}'
+        values: '0x9'
+      - series: 'tombolo_serving{job="tombolo", instance="n4"}'
+        values: '0x9'
+      - series: 'tombolo_strict_available{job="tombolo", instance="n4"}'
+        values: '0x9'
+      - series: 'tombolo_serving{job="tombolo", instance="n5"}'
+        values: '0x9'
+      - series: 'tombolo_verdict{job="tombolo", instance="n5", verdict="split"}'
+        values: '1x9'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: TomboloNotServing
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: TomboloNotServing
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+              instance: n1
+            exp_annotations:
+              summary: n1 is ready, but does not serve
+              runbook: docs/alerts.md#tombolonotserving
   - name: TomboloUnreachable
     interval: 1m
     input_series:

@@ -26,6 +26,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} serves nobody"
           runbook: docs/alerts.md#tombolonotready
+      - alert: TomboloNotServing
+        # The three usual causes have alerts of their own.
+        expr: |
+          tombolo_serving == 0 unless on (job, instance)
+          (tombolo_ready == 0 or tombolo_strict_available == 0 or tombolo_verdict{verdict="split"} == 1)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} is ready, but does not serve"
+          runbook: docs/alerts.md#tombolonotserving
       - alert: TomboloUnreachable
         expr: 'up{job="tombolo"} == 0'
         for: 1m

@@ -3,13 +3,15 @@ image:
   # Empty for the version of the chart.
   tag: ""
 
+# A lower number removes the highest nodes from the cluster.
 replicas: 3
 
 # A Secret with the keys `secret` (between nodes) and `password` (of clients), which you create.
 # Empty for the name of the release.
 secretName: ""
 
-# A Secret of the type kubernetes.io/tls. With it, clients must use TLS.
+# A Secret of the type kubernetes.io/tls. With it, clients must use TLS. To lower `replicas`, it
+# needs the key `ca.crt`, and a certificate that also names RELEASE-0.RELEASE-nodes.
 tlsSecretName: ""
 
 # `required` puts every node on a machine of its own. `preferred` allows fewer machines than nodes.
@@ -20,6 +22,9 @@ storage:
   size: 4Gi
   # Empty for the default class.
   className: ""
+  # A removed node does not start with its old volume. `Delete` deletes that when `replicas` falls,
+  # but then `kubectl scale --replicas=0` deletes all data.
+  whenScaled: Retain
 
 resources:
   requests: {cpu: 250m, memory: 1Gi}

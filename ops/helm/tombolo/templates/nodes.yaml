@@ -1,6 +1,9 @@
 {{- $name := .Release.Name }}
 {{- $secret := .Values.secretName | default $name }}
-{{- $scheme := empty .Values.tlsSecretName | ternary "HTTP" "HTTPS" -}}
+{{- $scheme := empty .Values.tlsSecretName | ternary "HTTP" "HTTPS" }}
+{{- if lt (int .Values.replicas) 1 }}
+{{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all, use `helm uninstall`" }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -12,6 +15,7 @@ spec:
   # pod at a time, and waits until that is ready.
   podManagementPolicy: Parallel
   minReadySeconds: 5
+  persistentVolumeClaimRetentionPolicy: {whenScaled: {{ .Values.storage.whenScaled }}, whenDeleted: Retain}
   selector:
     matchLabels: {app: {{ $name }}}
   template:
@@ -32,6 +36,13 @@ spec:
         fsGroup: 7381
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # `DoNotSchedule` would refuse every machine that has no zone.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: {{ $name }}}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -64,6 +75,14 @@ spec:
             - {name: TOMBOLO_EXPECT, value: "{{ .Values.replicas }}"}
             - {name: TOMBOLO_LISTEN, value: "0.0.0.0:7381"}
             - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).{{ $name }}-nodes:7381"}
+            {{- if not (hasKey .Values.settings "zone") }}
+            # Kubernetes 1.35 copies these labels from the machine. A missing label is empty.
+            - name: REGION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/region']"}}
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - {name: TOMBOLO_ZONE, value: "$(REGION)/$(ZONE)"}
+            {{- end }}
             # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET
@@ -87,8 +106,9 @@ spec:
             httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
             failureThreshold: 450
+          # In a split, the Service keeps only the side with the majority.
           readinessProbe:
-            httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
+            httpGet: {path: "/ready?majority", port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
           livenessProbe:
             httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
