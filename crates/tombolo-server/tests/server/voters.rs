@@ -64,6 +64,15 @@ fn machines_that_are_replaced_one_by_one_pass_on_their_votes() {
 }
 
 #[apply(simulated)]
+fn a_voter_that_is_forgotten_right_after_its_stop_loses_its_vote() {
+    let mut fleet = counting("n1 n2 n3");
+    fleet.until_voters("n1", "n1 n2 n3");
+    fleet.stop("n3");
+    insist(&mut fleet["n1"].connect(), "tombolo forget n3");
+    fleet.until_voters("n1", "n1 n2");
+}
+
+#[apply(simulated)]
 fn of_two_nodes_each_may_lose_its_disk_in_turn() {
     let mut fleet = counting("n1 n2");
     for (id, name) in (2..).zip(["n1", "n2", "n1"]) {

@@ -113,6 +113,12 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "false",
     },
     Planted {
+        name: "a voter that is forgotten right after its goodbye keeps its vote",
+        file: "tombolo-raft/src/manager/seating.rs",
+        right: "since.elapsed() < SETTLED",
+        wrong: "false",
+    },
+    Planted {
         name: "the server reads without a barrier",
         file: "tombolo-server/src/resp/session/barrier.rs",
         right: "table.barrier(timeout).await",
