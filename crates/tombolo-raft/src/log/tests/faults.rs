@@ -174,7 +174,8 @@ async fn simulate(seed: u64, noise: &Bytes) {
         assert!(possible.contains(&run.history[0]), "seed {seed}: something is lost or invented");
         match run.play(rng, noise).await {
             Ok(()) => assert!(disk.steps() < failing_step, "seed {seed}: error ignored"),
-            Err(_) => assert_eq!(disk.steps(), failing_step, "seed {seed}: retried"),
+            // One more step may blank the header of the frame that has failed.
+            Err(_) => assert!(disk.steps() - failing_step <= 1, "seed {seed}: retried"),
         }
         possible = run.history.split_off(run.durable);
     }
