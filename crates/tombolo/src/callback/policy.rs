@@ -157,8 +157,8 @@ impl Judge {
         self.calls_program && self.trouble.is_stuck(key)
     }
 
-    /// Returns the number of keys for which the function takes too long.
-    pub(crate) fn stuck_keys(&self) -> usize {
+    /// Returns the number of calls of the function that take too long.
+    pub(crate) fn stuck_calls(&self) -> usize {
         self.trouble.stuck().len()
     }
 

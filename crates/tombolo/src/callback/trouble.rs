@@ -12,7 +12,7 @@ const PAUSE: u64 = 1_000;
 /// Age in milliseconds at which a call counts as stuck.
 const STUCK: u64 = 100;
 
-/// Number of stuck keys at which the function is asked about no key, because each takes a thread.
+/// Number of stuck calls at which the function is asked about no key, because each takes a thread.
 const MOST_STUCK: usize = 16;
 
 /// The running and the failed calls of one table's function.
@@ -54,8 +54,8 @@ impl Trouble {
         result
     }
 
-    /// Returns the keys whose calls take too long.
-    pub(super) fn stuck(&self) -> BTreeSet<Box<[u8]>> {
+    /// Returns the key of each call that takes too long. Two calls may hang at one key.
+    pub(super) fn stuck(&self) -> Vec<Box<[u8]>> {
         let now = steady();
         let running = self.running.lock();
         let stuck = running.iter().filter(|(_, began)| now.since(*began) > STUCK);
@@ -65,12 +65,25 @@ impl Trouble {
     /// Returns true if a call about `key` would probably hang.
     pub(super) fn is_stuck(&self, key: &[u8]) -> bool {
         let stuck = self.stuck();
-        stuck.contains(key) || stuck.len() >= MOST_STUCK
+        stuck.iter().any(|it| **it == *key) || stuck.len() >= MOST_STUCK
     }
 
     /// Returns true if a call about `key` has just panicked.
     pub(super) fn has_panicked(&self, key: &[u8]) -> bool {
         let panicked = self.panicked.lock();
         steady() < panicked.until && panicked.keys.contains(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_that_hang_at_one_key_count_each() {
+        let trouble = Trouble::default();
+        trouble.running.lock().extend([(); 2].map(|()| (Box::from(*b"key"), Millis(0))));
+        assert_eq!(trouble.stuck().len(), 2);
+        assert!(trouble.is_stuck(b"key") && !trouble.is_stuck(b"other"));
     }
 }

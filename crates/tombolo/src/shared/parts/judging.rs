@@ -18,7 +18,7 @@ pub(crate) struct Judging {
 
 impl Judging {
     /// Begins a run, unless one is at work: a second would resolve the same keys. Runs that may
-    /// hang at one of `stuck` keys do not count.
+    /// hang in one of `stuck` calls do not count.
     pub(crate) fn begin(&self, stuck: usize) -> bool {
         let one_more = |runs| (runs <= stuck && runs < MOST_RUNS).then_some(runs + 1);
         self.runs.fetch_update(Relaxed, Relaxed, one_more).is_ok()

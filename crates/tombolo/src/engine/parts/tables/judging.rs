@@ -23,7 +23,7 @@ impl Tables {
         rank: Option<usize>,
     ) {
         let Some(table) = self.get(id) else { return };
-        if !table.judging().begin(table.judge().stuck_keys()) {
+        if !table.judging().begin(table.judge().stuck_calls()) {
             return;
         }
         let callbacks = callbacks.clone();
