@@ -181,9 +181,7 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
         builder = builder.accept_cluster_name(name);
     }
     if let Some((preferred, others)) = config.secrets.split_first() {
-        builder = others
-            .iter()
-            .fold(builder.secret(preferred), |builder, secret| builder.accept_secret(secret));
+        builder = others.iter().fold(builder.secret(preferred), |it, one| it.accept_secret(one));
     }
     if let (Some(certificate), Some(key), Some(authority)) =
         (&config.link_cert, &config.link_key, &config.link_ca)

@@ -80,7 +80,6 @@ impl Life {
     }
 
     /// Returns the result of `work`, or `None` if the node ends first.
-    #[cfg(feature = "strict")]
     pub(crate) async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         self.running.run_until_cancelled(work).await
     }
