@@ -1,6 +1,6 @@
 //! A process that is suspended harms nobody (rule 13).
 
-use std::io::{BufReader, Write};
+use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
 
 use rustix::process::Signal;
@@ -17,6 +17,13 @@ fn ok() -> Reply {
 
 fn bulk(text: &str) -> Reply {
     Reply::Bulk(Some(text.into()))
+}
+
+/// Starts three nodes, and waits until the first one leads. Its choice needs all of them.
+fn led_trio(arguments: &[&str]) -> [Node; 3] {
+    let nodes = trio(arguments);
+    assert_eq!(nodes[0].call(&["SET", "led", "yes"]), ok());
+    nodes
 }
 
 /// A connection whose replies are read later, or never.
@@ -67,7 +74,7 @@ fn read_while_waking(nodes: &[Node; 3], meanwhile: impl FnOnce()) {
 
 #[test]
 fn writers_skip_a_suspended_follower_that_stays_linked_and_it_shows_their_writes() {
-    let nodes = trio(&LINKS_LAST);
+    let nodes = led_trio(&LINKS_LAST);
     read_while_waking(&nodes, || {});
     nodes[0].process.wait_for_output("writers wait for it");
     assert!(!nodes[0].process.output().contains("nothing was heard"));
@@ -75,7 +82,7 @@ fn writers_skip_a_suspended_follower_that_stays_linked_and_it_shows_their_writes
 
 #[test]
 fn a_follower_that_was_given_up_syncs_before_it_answers() {
-    let nodes = trio(&[]);
+    let nodes = led_trio(&[]);
     let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
     read_while_waking(&nodes, || {
         wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
@@ -83,8 +90,24 @@ fn a_follower_that_was_given_up_syncs_before_it_answers() {
 }
 
 #[test]
+fn a_backup_of_a_node_that_wakes_has_the_writes_that_it_missed() {
+    let nodes = led_trio(&[]);
+    nodes[2].process.signal(Signal::STOP);
+    let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
+    wait_until("it is given up", || nodes[..2].iter().all(has_one_link));
+    assert_eq!(nodes[0].call(&["SET", "k", "meanwhile"]), ok());
+    let mut backup = TcpStream::connect(nodes[2].http()).unwrap();
+    backup.write_all(b"GET /api/v1/backup HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    nodes[2].process.signal(Signal::CONT);
+    let mut answer = Vec::new();
+    backup.read_to_end(&mut answer).unwrap();
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.contains("meanwhile"), "{answer}");
+}
+
+#[test]
 fn a_node_that_wakes_serves_while_another_stays_suspended() {
-    let nodes = trio(&LINKS_LAST);
+    let nodes = led_trio(&LINKS_LAST);
     nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
     assert_eq!(nodes[0].call(&["SET", "k", "v"]), ok());
     nodes[1].process.signal(Signal::CONT);
@@ -93,7 +116,7 @@ fn a_node_that_wakes_serves_while_another_stays_suspended() {
 
 #[test]
 fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
-    let nodes = trio(&LINKS_LAST);
+    let nodes = led_trio(&LINKS_LAST);
     let blocked = Caller::served(&nodes[2]).send(&["BLPOP jobs 0"]);
     wait_until("it is blocked", || {
         let info = nodes[2].call(&["INFO", "clients"]);

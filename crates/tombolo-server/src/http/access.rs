@@ -99,7 +99,9 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = matches!(needs, Needs::Nothing);
-    let reads_records = matches!(needs, Needs::Command(spec) if spec.has(READ));
+    // The one GET that needs every right is the backup.
+    let reads_records = matches!(needs, Needs::Command(spec) if spec.has(READ))
+        || matches!(needs, Needs::Everything);
     if reads_records || !is_public && request.method() == Method::POST {
         let stream = request.extensions().get::<Stream>().cloned();
         if let Err(refusal) = outlast_pause(&state.node, stream).await {
