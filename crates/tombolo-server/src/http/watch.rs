@@ -31,7 +31,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 /// Streams the content of a table, and then its changes.
 pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQuery>) -> Answer {
-    let table = operate::filled_table(caller.node(), &query.table)?;
+    let table = operate::table_to_read(caller.node(), &query.table).await?;
     // A browser that opens a stream again names the last event that it got.
     let last = headers.get("last-event-id").and_then(|last| last.to_str().ok());
     let cursor = last.or(query.cursor.as_deref()).map(str::parse::<Cursor>).transpose();
@@ -57,6 +57,13 @@ pub(super) async fn watch(headers: HeaderMap, Call(caller, query): Call<WatchQue
     Ok(response::events(body))
 }
 
+/// Ends a stream with an error. The watch goes first, because the client may not read for long.
+async fn end_with(error: impl ToString, watch: Watch, client: &Sender) {
+    drop(watch);
+    let view = ErrorView { error: error.to_string() };
+    client.send(Ok(event_of("event: error".to_owned(), &view))).await;
+}
+
 /// Sends the events of a watch whose keys match the pattern, and that the user may see.
 async fn follow(
     table: &RawTable,
@@ -73,6 +80,8 @@ async fn follow(
             biased;
             () = client.closed() => return,
             event = timeout(SIGN_OF_LIFE, watch.next()) => event,
+            // The changes may go on at the other nodes, so the client must go there.
+            outage = table.next_outage() => return end_with(outage, watch, client).await,
         };
         // Check after the wait, so that a user whose rights were revoked gets no further event.
         if !caller.is_current() {
@@ -92,12 +101,7 @@ async fn follow(
                 consume_budget().await;
                 continue;
             }
-            Err(error) => {
-                drop(watch);
-                let view = ErrorView { error: error.to_string() };
-                client.send(Ok(event_of("event: error".to_owned(), &view))).await;
-                return;
-            }
+            Err(error) => return end_with(error, watch, client).await,
         };
         let mut sent = pin!(client.send(Ok(text)));
         // Changes pile up while the client does not read.

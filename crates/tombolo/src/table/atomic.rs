@@ -32,10 +32,13 @@ impl RawTable {
         Ok(())
     }
 
-    /// Returns the reason why this node has not served this strict table for some seconds: it has
-    /// no leader, cannot keep up with it, or its disk hangs. Its copy may be outdated then. Always
-    /// `None` for other tables.
+    /// Returns the reason why this node does not serve the table, and its copy may be outdated.
+    /// That is [`WriteError::Stopped`] for a node that has ended. A strict table also has an outage
+    /// after some seconds without a leader, without keeping up with it, or with a disk that hangs.
     pub fn outage(&self) -> Option<WriteError> {
+        if self.engine().life().has_ended() {
+            return Some(WriteError::Stopped);
+        }
         self.is_strict().then(|| self.handle.strict.outage())?.map(WriteError::NoMajority)
     }
 
@@ -45,10 +48,13 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn next_outage(&self) -> WriteError {
-        if !self.is_strict() {
-            return std::future::pending().await;
-        }
-        WriteError::NoMajority(self.handle.strict.next_outage().await)
+        let unled = async {
+            if !self.is_strict() {
+                return std::future::pending().await;
+            }
+            WriteError::NoMajority(self.handle.strict.next_outage().await)
+        };
+        self.engine().life().unless_ended(unled).await.unwrap_or(WriteError::Stopped)
     }
 
     /// Returns the number of times that this node has begun to replace its copy of a strict table,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep_until};
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_data::Transaction;
@@ -88,7 +87,9 @@ impl Pop {
                     return Ok(());
                 }
                 // A node that has stopped announces arrivals without end.
-                consume_budget().await;
+                if let Some(outage) = table.outage() {
+                    return Err(of_call(outage, Duration::ZERO));
+                }
             }
         };
         tokio::select! {
