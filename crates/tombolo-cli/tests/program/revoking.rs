@@ -1,6 +1,7 @@
 //! The decisions of an operator outlast a crash and a restore, and none is overruled in silence.
 
 use std::fs;
+use std::process::Command;
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -103,4 +104,15 @@ fn a_restore_brings_back_a_deleted_user_only_on_request() {
     assert!(!admits_ada(&node));
     tool(&["restore", "--table", "tombolo:users"]);
     assert!(admits_ada(&node));
+}
+
+#[test]
+fn an_acl_file_that_hangs_is_given_up() {
+    let machine = Machine::new();
+    let node = machine.start("n1", &[]);
+    fs::remove_file(machine.path("acl")).unwrap();
+    // A pipe without a writer cannot be opened.
+    assert!(Command::new("mkfifo").arg(machine.path("acl")).status().unwrap().success());
+    let reply = node.call(&["ACL", "LOAD"]);
+    assert!(reply.error().is_some_and(|error| error.contains("hangs")), "{reply:?}");
 }

@@ -9,6 +9,7 @@ use tombolo_redis::spec::{ADMIN, Category, Done, Group, Spec, WHILE_JOINING};
 
 use super::row::{Row, boxed, help, later, now};
 use crate::databases::USERS;
+use crate::declare::PATIENCE;
 use crate::resp::acl::log::Entry;
 use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
 use crate::resp::own_tables;
@@ -246,8 +247,10 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
 
 async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let file = session.shared.users.file().ok_or_else(|| Failure::other(NO_FILE))?;
+    let path = file.path().to_owned();
+    let commands = session.shared.commands;
     // Read the file before the change, which holds the lock on the users.
-    let read = AclFile::read(file.path(), session.shared.commands);
+    let read = on_the_disk(move || AclFile::read(&path, commands)).await?;
     let read = read.map_err(|error| Failure::Other(format!("ERR {error}")))?;
     session.shared.users.note_file(read.users.clone());
     let replace = |known: &mut UserMap| {
@@ -264,8 +267,7 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let file = shared.users.file().cloned().ok_or_else(|| Failure::other(NO_FILE))?;
     // At a start the snapshot overrules the file, so it must not be the older one.
     own_tables::save(&shared.node, USERS).await?;
-    let saved = task::spawn_blocking(move || shared.users.save(&file)).await;
-    saved.map_err(|_| Failure::Stopped)?.map_err(|error| {
+    on_the_disk(move || shared.users.save(&file)).await?.map_err(|error| {
         tracing::warn!("cannot write the ACL file: {error}");
         Failure::other(
             "ERR There was an error trying to save the ACLs. Please check the server logs for more \
@@ -274,6 +276,15 @@ async fn save(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     })?;
     reply.ok();
     Ok(())
+}
+
+/// Runs a step with the ACL file on a thread. A step that is given up may still end later.
+async fn on_the_disk<R: Send + 'static>(
+    step: impl FnOnce() -> R + Send + 'static,
+) -> Result<R, Failure> {
+    let hangs = |_| Failure::other("ERR the disk of the ACL file hangs; mend it, and try again");
+    let ended = tokio::time::timeout(PATIENCE, task::spawn_blocking(step)).await;
+    ended.map_err(hangs)?.map_err(|_| Failure::Stopped)
 }
 
 async fn change_users<R>(
