@@ -23,17 +23,33 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> D
     check_flush_mode(args)?;
     let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
     let others = others.filter_map(|name| session.shared.node.raw_table(&name));
-    let tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();
+    let mut tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();
+    // A node without a majority refuses the first table then, and has done nothing.
+    tables.sort_by_key(|table| !table.is_strict());
     if tables.iter().any(|table| session.holds_pause(table)) {
         // The deletes would wait for this very connection.
         return Err(Failure::Paused);
     }
-    for table in tables {
-        drop(table.unpaused().await.map_err(failure::of_write)?);
-        flush(session, &table).await?;
+    for (emptied, table) in tables.iter().enumerate() {
+        let flushed = match table.unpaused().await.map(drop) {
+            Ok(()) => flush(session, table).await,
+            Err(error) => Err(failure::of_write(error)),
+        };
+        match flushed {
+            Err(failure) if emptied > 0 => return Err(incomplete(table.name(), &failure)),
+            flushed => flushed?,
+        }
     }
     reply.ok();
     Ok(())
+}
+
+/// Returns the reply to a FLUSHALL that has emptied some tables, and has failed at another.
+fn incomplete(table: &str, failure: &Failure) -> Failure {
+    Failure::Other(format!(
+        "ERR FLUSHALL has emptied only some databases; send it again. The table {table} answers: \
+         {failure}"
+    ))
 }
 
 /// True for ASYNC or SYNC, the modes of a FLUSH command. Both behave the same here.
