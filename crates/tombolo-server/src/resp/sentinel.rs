@@ -1,7 +1,8 @@
 //! The node as a Redis Sentinel: the choice of the node that clients are sent to.
 //!
 //! Any node could be the master. A node offers itself while it is ready and has a majority, and the
-//! offer with the lowest name wins. So all Sentinels on one side agree without a vote.
+//! offer with the lowest name wins. So all Sentinels on one side agree without a vote. A node that
+//! keeps losing its majority leaves the clients to the others.
 //!
 //! An offer is a subscription to a private topic, whose name has the node's addresses. Linked nodes
 //! know each other's subscriptions, so an offer ends with its link or its process.
@@ -29,6 +30,9 @@ const LOOK: Duration = Duration::from_millis(100);
 /// Time for which a new master is named before it is announced. Clients that have lost their
 /// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
 const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
+
+/// Time within which a further loss of the majority makes a node unsteady, and for which it is so.
+const UNSTEADY: Duration = Duration::from_secs(20);
 
 /// The port on which a node answers as a Redis Sentinel.
 #[derive(Debug)]
@@ -90,6 +94,28 @@ struct Named {
     latest: Option<Offer>,
     /// The master before, and the time at which the change is to be announced.
     replaced: Option<(Offer, Instant)>,
+}
+
+/// The latest loss of a node's majority.
+#[derive(Default)]
+struct Loss {
+    at: Option<Instant>,
+    /// True if it came soon after the one before.
+    is_repeated: bool,
+}
+
+impl Loss {
+    fn is_recent(&self) -> bool {
+        self.at.is_some_and(|at| at.elapsed() < UNSTEADY)
+    }
+
+    fn note(&mut self) {
+        *self = Loss { at: Some(Instant::now()), is_repeated: self.is_recent() };
+    }
+
+    fn is_unsteady(&self) -> bool {
+        self.is_repeated && self.is_recent()
+    }
 }
 
 /// The state of a node's Sentinel.
@@ -173,6 +199,7 @@ impl Sentinel {
         let topic = self.own.topic();
         let mut offer = self.node.subscriber(0);
         let mut has_served = false;
+        let mut loss = Loss::default();
         let mut was_master = false;
         let mut closed_until = Instant::now();
         loop {
@@ -181,8 +208,10 @@ impl Sentinel {
             }
             let minority = self.node.lacks_majority();
             if minority.is_none() && self.node.missing().is_empty() {
-                // A node without room for the subscription tries again at the next look.
-                let _ = offer.subscribe(&topic);
+                if !loss.is_unsteady() || self.offers().is_empty() {
+                    // A node without room for the subscription tries again at the next look.
+                    let _ = offer.subscribe(&topic);
+                }
                 has_served = true;
             } else {
                 offer.unsubscribe(&topic);
@@ -190,6 +219,7 @@ impl Sentinel {
             let lost = minority.as_ref().filter(|_| std::mem::take(&mut has_served));
             if let Some(why) = lost {
                 tracing::warn!("the Sentinel names no master, and disconnects the clients: {why}");
+                loss.note();
                 let lasts = if was_master { self.named_after_loss } else { Duration::ZERO };
                 closed_until = Instant::now() + lasts;
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tombolo::Node;
+use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
@@ -145,6 +146,23 @@ fn a_master_that_is_cut_off_names_none_and_sends_its_clients_away() {
     assert_eq!(one.node.raw_table("default").unwrap().len(), 24, "it is named before its sync");
     until("it serves again", || is_served(one.connect()));
     stays.ask("ping", "+PONG|");
+}
+
+#[apply(simulated)]
+fn a_node_that_keeps_losing_its_majority_is_named_again_only_after_a_while() {
+    let servers = sentinels();
+    for named_after_heal in [&servers[0], &servers[1]] {
+        cut_off(&servers, 0);
+        until_it_names(&servers[0], None);
+        until_it_names(&servers[2], Some(&servers[1]));
+        heal(&servers);
+        until("it has a majority", || has_majority(&servers[0]));
+        sleep(Duration::from_secs(1));
+        let master = servers[2].connect_to_sentinel().call("sentinel master shop");
+        assert_eq!(master[5], named_after_heal.address.port().to_string());
+    }
+    sleep(Duration::from_secs(20));
+    servers.iter().for_each(|server| until_it_names(server, Some(&servers[0])));
 }
 
 #[apply(simulated)]
