@@ -25,6 +25,10 @@ impl Link {
     pub(super) fn has_joined(&self) -> bool {
         self.join == Some(JoinState::Joined)
     }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_silent
+    }
 }
 
 /// The links of this node, by peer.

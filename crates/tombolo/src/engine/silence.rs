@@ -25,17 +25,24 @@ impl Watch {
     }
 
     /// Probes the peers while writers wait, and reports the silent ones. `awaited` are the tables
-    /// in which a writer has begun to wait since the previous look.
-    pub(super) fn look(&mut self, engine: &Arc<Engine>, awaited: Vec<Arc<SharedTable>>) {
+    /// in which a writer has begun to wait since the previous look. `is_opening` is true if a new
+    /// table waits for the peers.
+    pub(super) fn look(
+        &mut self,
+        engine: &Arc<Engine>,
+        awaited: Vec<Arc<SharedTable>>,
+        is_opening: bool,
+    ) {
         self.tables.extend(awaited.into_iter().map(|table| (table.id(), table)));
         self.tables.retain(|id, table| {
             table.acks().acked() < table.acks().written() && engine.table(*id).is_some()
         });
         let now = steady();
         let looked = self.looked.replace(now).unwrap_or(now);
+        let is_awaited = self.is_needed() || is_opening;
         for link in engine.mesh().links().iter() {
             // A peer that misses an ordinary ping is probed too, so that no later writer waits.
-            if self.is_needed() || link.overdue_millis() >= millis(TICK) {
+            if is_awaited || link.overdue_millis() >= millis(TICK) {
                 link.probe_silence();
             }
             engine.judge_silence(link, looked);

@@ -99,11 +99,15 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         engine.membership.check_unsure(&engine.driver, &engine.links);
-        // A reading from before a long wait for the lock would look like a jump of the clock.
-        engine.handle_in(&mut engine.driver.lock(), Event::Tick { wall: wall() });
+        let is_opening = {
+            let mut node = engine.driver.lock();
+            // A reading from before a long wait for the lock would look like a jump of the clock.
+            engine.handle_in(&mut node, Event::Tick { wall: wall() });
+            node.is_opening()
+        };
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.tables.nudge_awaited();
-        silence.look(&engine, awaited);
+        silence.look(&engine, awaited, is_opening);
         engine.mesh().batching().tick();
         engine.mesh().schedule_flush();
     }

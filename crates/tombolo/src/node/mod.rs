@@ -389,7 +389,8 @@ impl Node {
 
     /// Opens or creates a table of bytes, and waits until it takes writes.
     ///
-    /// Before a new table opens, each linked node has 1.5 s to report its declaration of the table.
+    /// Before a new table opens, each linked node has 1.5 s to report its declaration of the table,
+    /// unless it falls silent.
     /// If two nodes create it differently at the same time, one declaration holds on every node,
     /// and the other caller gets [`CreateError::Mismatch`]. A strict table is created by an entry
     /// of the log, which takes a majority.

@@ -37,6 +37,13 @@ impl<T: Tables> Node<T> {
         self.cx.join.obstacles(now, &self.cx.settings, &self.cx.links, self.membership.dials())
     }
 
+    /// Returns true if a table of a node that has joined is not open yet. It does not wait for the
+    /// declaration of a peer that the host [reports as silent](crate::Event::Silent).
+    pub fn is_opening(&self) -> bool {
+        let is_closed = |id: &TableId| self.cx.catalog.get(*id).is_some_and(|it| !it.writable);
+        self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_closed)
+    }
+
     /// Joins once a joined peer has filled every table, or begins a cluster if that is allowed.
     /// Sends the new join state to the peers.
     pub(super) fn drive_join(&mut self, now: Millis) {
@@ -67,7 +74,7 @@ impl<T: Tables> Node<T> {
         }
         for id in concerned.iter().copied() {
             let is_empty = self.replication.is_empty(&self.cx, id);
-            if is_empty && !self.cx.is_paused(id) && !self.is_silent(now, id) {
+            if is_empty && !self.cx.is_paused(id) && !self.awaits_declaration(now, id) {
                 self.replication.fill(&mut self.cx, now, id, self.leaders.open_copies(id));
             }
         }
@@ -94,16 +101,16 @@ impl<T: Tables> Node<T> {
 
     fn may_open(&self, now: Millis, id: TableId) -> bool {
         let state = &self.replication[id];
-        let silent = self.is_silent(now, id);
+        let awaits = self.awaits_declaration(now, id);
         // No peer can fill the table: no peer was ever linked, all linked peers declare the table
         // differently, or the link broke during the first sync and no peer came back.
         let nobody =
             !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
-        !silent && (state.is_filled(&self.cx) || nobody)
+        !awaits && (state.is_filled(&self.cx) || nobody)
     }
 
     /// Returns true if some linked peer has not declared the table yet, and may still do so.
-    fn is_silent(&self, now: Millis, id: TableId) -> bool {
+    fn awaits_declaration(&self, now: Millis, id: TableId) -> bool {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
         self.cx.links.iter().any(|(peer, link)| {
@@ -116,7 +123,8 @@ impl<T: Tables> Node<T> {
             // A peer sends its join state after all its declarations, so until then it may have the
             // table. A peer that sends nothing at all loses its link.
             let since = link.since.max(known.created);
-            link.join.is_none() || !has_declared && now.since(since) < self.cx.settings.patience
+            let may_declare = now.since(since) < self.cx.settings.patience && !link.is_silent();
+            link.join.is_none() || !has_declared && may_declare
         })
     }
 }
