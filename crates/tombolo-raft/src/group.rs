@@ -186,12 +186,18 @@ impl Group {
         self.replica().is_some_and(has_it)
     }
 
+    /// Returns the seats of all voters and learners, with the names under which they joined.
+    pub fn seats(&self) -> BTreeMap<u64, String> {
+        let members = self.replica().map(|replica| replica.metrics().membership_config);
+        let all = members.iter().flat_map(|members| members.nodes());
+        all.map(|(seat, name)| (*seat, name.clone())).collect()
+    }
+
     /// Returns the seats of a node, by which [`Surroundings`](crate::Surroundings) can retire it.
     /// A seat belongs to one log, so a node gets a new one with an empty directory.
     pub fn seats_of(&self, name: &str) -> BTreeSet<u64> {
-        let members = self.replica().map(|replica| replica.metrics().membership_config);
-        let all = members.iter().flat_map(|members| members.nodes());
-        let mut seats: BTreeSet<Seat> = all.filter(|it| it.1 == name).map(|it| *it.0).collect();
+        let own = self.seats().into_iter().filter(|(_, known)| known == name);
+        let mut seats: BTreeSet<Seat> = own.map(|(seat, _)| seat).collect();
         // A directory may have been started under another name since.
         for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
             let Some(seat) = hello.as_ref().map(|hello| hello.standing.seat) else { continue };

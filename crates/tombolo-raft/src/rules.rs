@@ -40,7 +40,8 @@ pub(crate) type Present = BTreeMap<String, Standing>;
 pub(crate) enum Unfounded {
     #[error(
         "the group of the strict tables is founded by a majority of the {expected} nodes that are \
-         known or expected, and {here} can agree; start or connect the others"
+         known or expected, and {here} can agree; start or connect the others, or run \
+         `tombolo forget NAME` for those that are gone for good"
     )]
     Minority { here: usize, expected: usize },
     #[error(

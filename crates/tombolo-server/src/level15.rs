@@ -1,11 +1,17 @@
 //! Strict tables at level 15 of the protocol, whose log has neither their names nor their numbers.
 
 use tombolo::raw::RawTable;
-use tombolo::{Node, WriteError};
+use tombolo::{Consistency, Node, WriteError};
 
 use crate::databases::table_name;
 use crate::declare::PATIENCE;
 use crate::operate::OperationError;
+
+/// Returns true if the log creates the tables of this consistency, and gives them their numbers.
+/// Without level 15, that holds for all strict ones.
+pub(crate) fn is_for_the_log(node: &Node, consistency: Consistency) -> bool {
+    consistency == Consistency::Strict && node.admin().logs_numbers()
+}
 
 /// Refuses to give a strict table a number that a member would not hear of.
 pub(crate) fn check_number(

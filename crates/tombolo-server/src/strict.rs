@@ -2,12 +2,28 @@
 
 use tombolo::admin::Reservation;
 use tombolo::raw::RawTable;
-use tombolo::{Declaration, Node, WriteError};
+use tombolo::{Consistency, Declaration, Node, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::databases::{NUMBERS, recorded, table_name, usual_name, usual_number};
 use crate::declare::{PATIENCE, declare};
+use crate::level15::{self, is_for_the_log};
 use crate::operate::{OperationError, check_not_strict};
+
+/// Creates a table unless it exists. `is_fixed` says if the settings keep a number for strict
+/// tables.
+pub(crate) async fn create_of_any_level(
+    node: &Node,
+    name: &str,
+    declaration: Declaration,
+    is_fixed: impl Fn(u8) -> bool,
+) -> Result<(), OperationError> {
+    if is_for_the_log(node, declaration.consistency) {
+        return create(node, name, &declaration, None).await;
+    }
+    check_name(node, name, &declaration, is_fixed)?;
+    level15::confirm_creation(&declare(node, name, declaration, PATIENCE).await?).await
+}
 
 /// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
 /// `db7` gets its number by itself.
@@ -74,14 +90,15 @@ pub(crate) async fn log_number(
 }
 
 /// Refuses to create a table that merges under a name such as `db7`, if that number may be strict.
-/// `is_fixed` says if the settings keep a number for strict tables.
 pub(crate) fn check_name(
     node: &Node,
     name: &str,
+    declaration: &Declaration,
     is_fixed: impl Fn(u8) -> bool,
 ) -> Result<(), OperationError> {
     let is_new = |number: &u8| node.raw_table(&table_name(node, *number)).is_none();
-    let Some(number) = usual_number(name).filter(is_new) else { return Ok(()) };
+    let number = usual_number(name).filter(|_| !declaration.is_strict());
+    let Some(number) = number.filter(is_new) else { return Ok(()) };
     if is_fixed(number) {
         let text = format!("the settings make database {number} strict; choose another name");
         return Err(OperationError::Conflict(text));
@@ -106,7 +123,7 @@ pub(crate) async fn reconcile(node: &Node) {
     let admin = node.admin();
     // Any node could do it, and one is enough.
     let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());
-    for number in (0..DATABASES).filter(|_| admin.logs_numbers()) {
+    for number in (0..DATABASES).filter(|_| is_for_the_log(node, Consistency::Strict)) {
         let name = table_name(node, number);
         let Some(table) = node.raw_table(&name).filter(|table| table.is_strict()) else { continue };
         // After an error the next call tries again.

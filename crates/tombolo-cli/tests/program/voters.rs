@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -145,8 +146,16 @@ fn a_node_that_lost_its_disk_does_not_vote_until_it_has_learned_everything() {
     let [two, three] = [1, 2].map(|at| machines.start(at));
     for node in [&two, &three] {
         wait_until("a link", || node.status().is_some_and(|status| !status.links.is_empty()));
-        let reply = node.call(&["GET", "late"]);
-        assert!(reply.error().is_some(), "{reply:?}");
+    }
+    // Long enough for an election, if they could hold one.
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(3) {
+        for node in [&two, &three] {
+            let reply = node.call(&["GET", "late"]);
+            let code = reply.error().and_then(|error| error.split(' ').next());
+            assert!(matches!(code, Some("TRYAGAIN" | "LOADING")), "{reply:?}");
+            assert_eq!(group(node).leader, None);
+        }
     }
     let one = machines.start(0);
     wait_for_voters(&[&one, &two, &three], "n1 n2 n3");

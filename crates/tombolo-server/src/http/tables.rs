@@ -8,9 +8,9 @@ use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::view::{DeclareQuery, NameQuery};
-use crate::declare::{self, DeclarationChanges, Field, PATIENCE};
+use crate::declare::{self, DeclarationChanges, Field};
 use crate::operate::{self, OperationError};
-use crate::{level15, strict};
+use crate::strict;
 
 pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
     response::field("tables", caller.status().tables)
@@ -24,15 +24,7 @@ pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
     let node = caller.node();
     let server = caller.state.settings.activity.server();
     let is_fixed = |number| server.as_ref().is_some_and(|server| server.is_fixed(number));
-    if declaration.is_strict() && node.admin().logs_numbers() {
-        strict::create(node, &query.name, &declaration, None).await?;
-        return show(&caller, &query.name);
-    }
-    if !declaration.is_strict() {
-        strict::check_name(node, &query.name, is_fixed)?;
-    }
-    let created = declare::declare(node, &query.name, declaration, PATIENCE).await;
-    level15::confirm_creation(&created.map_err(OperationError::from)?).await?;
+    strict::create_of_any_level(node, &query.name, declaration, is_fixed).await?;
     show(&caller, &query.name)
 }
 

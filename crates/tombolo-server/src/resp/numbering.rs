@@ -13,8 +13,9 @@ use super::own_tables::{own_table, save};
 use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::{PATIENCE, declare};
+use crate::level15::{self, is_for_the_log};
 use crate::operate::check_not_strict;
-use crate::{level15, strict};
+use crate::strict;
 
 /// Interval at which a node that does not know a database looks again.
 const LOOK: Duration = Duration::from_millis(10);
@@ -37,7 +38,7 @@ impl Shared {
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         let deadline = Instant::now() + PATIENCE;
         let consistency = self.settings.consistency_of(number);
-        let is_logged = consistency == Consistency::Strict && self.node.admin().logs_numbers();
+        let is_logged = is_for_the_log(&self.node, consistency);
         let mut name = loop {
             let name = self.table_name(number);
             let known = match self.node.raw_table(&name) {
@@ -45,6 +46,9 @@ impl Shared {
                 _ if !self.knows_numbers() => Err(Failure::Loading),
                 // The number may be that of a strict table, whose clients must not get another.
                 None if !is_logged => check_not_strict(&self.node, number).map_err(Failure::from),
+                Some(_) if self.node.admin().is_told_strict(number) => {
+                    check_not_strict(&self.node, number).map_err(Failure::from)
+                }
                 _ => break name,
             };
             match known {
@@ -72,8 +76,16 @@ impl Shared {
         Ok(table)
     }
 
+    /// Returns true if clients may have a table under a number without [`Shared::open_database`].
+    pub(crate) fn is_settled(&self, table: &RawTable, number: u8) -> bool {
+        match table.is_strict() {
+            true => !self.lacks_logged_number(table, number),
+            false => !self.node.admin().is_told_strict(number),
+        }
+    }
+
     /// Returns true if another node could still serve another table under this number.
-    pub(crate) fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
+    fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
         let admin = self.node.admin();
         admin.needs_logged_number(table)
             && number > 0
@@ -105,21 +117,19 @@ impl Shared {
             let text = "ERR the server's own tables have no number; SELECT them by name";
             return Err(Failure::other(text));
         }
-        if declaration.is_strict() && node.admin().logs_numbers() {
+        if index.is_some() && is_for_the_log(node, declaration.consistency) {
             return Ok(strict::create(node, name, &declaration, index).await?);
         }
-        if !declaration.is_strict() {
-            strict::check_name(node, name, |number| self.is_fixed(number))?;
-        }
+        let is_fixed = |number| self.is_fixed(number);
         let Some(index) = index.filter(|index| self.table_name(*index) != name) else {
-            let table = declare(node, name, declaration, PATIENCE).await;
-            return Ok(level15::confirm_creation(&table.map_err(failure::of_create)?).await?);
+            return Ok(strict::create_of_any_level(node, name, declaration, is_fixed).await?);
         };
+        strict::check_name(node, name, &declaration, is_fixed)?;
         self.check_fixed(index, declaration.is_strict())?;
         strict::check_free(node, index, name)?;
         check_not_strict(node, index)?;
         // Any node may create a strict table under such a number, and asks nobody.
-        let is_contested = self.is_fixed(index) && node.admin().logs_numbers();
+        let is_contested = is_for_the_log(node, self.settings.consistency_of(index));
         let _reserved =
             if is_contested { Some(strict::reserve(node, index, name).await?) } else { None };
         let table = declare(node, name, declaration, PATIENCE).await.map_err(failure::of_create)?;

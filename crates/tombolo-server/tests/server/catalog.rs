@@ -1,5 +1,6 @@
 //! Strict tables and their numbers, as they are created and dropped in splits and across restarts.
 
+use std::io::BufRead;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -7,7 +8,7 @@ use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{until, web};
+use crate::support::{Client, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -55,6 +56,25 @@ fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
 }
 
 #[apply(simulated)]
+fn a_number_is_not_given_while_a_member_is_stopped_that_knows_of_no_strict_table() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    fleet.stop("n3");
+    fleet["n1"].connect().refused(LOCKS, &["TRYAGAIN", "n3 is away"]);
+    fleet.start("n3");
+    insist(&mut fleet["n1"].connect(), LOCKS);
+}
+
+#[apply(simulated)]
+fn a_flushall_that_a_minority_refuses_empties_no_database() {
+    let fleet = locked();
+    let mut client = fleet.database("n3", 1);
+    client.ask("set cart full", "+OK|");
+    fleet.isolate("n3");
+    fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
+    assert_eq!(client.call("get cart"), "full");
+}
+
+#[apply(simulated)]
 fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
     let mut fleet = locked();
     fleet.stop("n3 n2 n1");
@@ -65,6 +85,34 @@ fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
     fleet.start("n2 n3");
     assert_eq!(insist(&mut fleet.database("n1", 7), "get lock"), "ada");
     assert!(!has_table(&fleet, "n1", "db7"));
+}
+
+#[apply(simulated)]
+fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_number() {
+    let mut fleet = locked();
+    // A restore of an older backup has the same effect.
+    fleet["n1"].connect().ask("tombolo create db7 consistency ordered", "+OK|");
+    fleet["n1"].connect().ask("select 2", "+OK|");
+    fleet.stop("n2 n3");
+    fleet.wipe("n3");
+    fleet.start("n3");
+    fleet.database("n3", 2).refused("select 7", &["TRYAGAIN"]);
+    assert!(has_table(&fleet, "n3", "db7"));
+    fleet.start("n2");
+    assert_eq!(insist(&mut fleet.database("n3", 7), "get lock"), "ada");
+}
+
+#[apply(simulated)]
+fn a_node_that_does_not_serve_ends_its_http_watches_and_begins_none() {
+    let fleet = locked();
+    let path = "/api/v1/watch?table=locks";
+    let mut watcher = Client::connect(fleet["n3"].http);
+    watcher.send(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n"));
+    let mut lines = (&mut watcher.stream).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("current")));
+    fleet.isolate("n3");
+    assert!(lines.take(8).any(|line| line == "event: error"));
+    assert_eq!(web::get(fleet["n3"].http, path).0, 503);
 }
 
 #[apply(simulated)]

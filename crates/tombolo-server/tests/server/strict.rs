@@ -220,6 +220,21 @@ fn a_full_strict_table_refuses_writes_whatever_the_eviction_policy_is() {
     insist(&mut client, &format!("set k {value}"));
 }
 
+#[test]
+fn every_node_saves_the_number_of_a_table_that_merges_without_waiting_for_its_interval() {
+    let (dir, servers) = trio();
+    servers[1].connect().ask("tombolo create carts consistency ordered index 7", "+OK|");
+    let has_saved = |name: &str| {
+        let files = std::fs::read_dir(dir.path().join(name)).unwrap().flatten();
+        files.filter_map(|file| std::fs::read(file.path()).ok()).any(|bytes| {
+            let text = String::from_utf8_lossy(&bytes);
+            text.contains("tombolo:databases") && text.contains("carts")
+        })
+    };
+    assert!(has_saved("n2"));
+    until("the others have saved it", || has_saved("n1") && has_saved("n3"));
+}
+
 #[apply(simulated)]
 fn a_server_with_strict_databases_waits_for_nodes_with_a_data_directory() {
     let dir = tempfile::tempdir().unwrap();

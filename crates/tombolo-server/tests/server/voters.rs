@@ -129,3 +129,59 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     fleet.start("n3");
     assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
 }
+
+#[apply(simulated)]
+fn a_node_that_is_removed_long_after_its_stop_leaves_when_it_returns() {
+    let mut fleet = counting("n1 n2 n3 n4");
+    until("all are members", || fleet.group("n1").members.len() == 4);
+    fleet.stop("n3");
+    sleep(Duration::from_secs(65));
+    assert_eq!(fleet.group("n1").members.len(), 3);
+    for name in ["n2", "n4"] {
+        fleet.stop(name);
+        fleet.start(name);
+        next_id(&fleet, name);
+    }
+    fleet["n1"].connect().ask("tombolo create locks consistency strict index 8", "+OK|");
+    fleet["n1"].connect().ask("tombolo remove n3", ":1|");
+    fleet.start("n3");
+    assert!(matches!(block_on(fleet["n3"].node.stopped()), StopReason::Removed));
+}
+
+#[apply(simulated)]
+fn the_end_of_a_node_ends_its_blocked_commands() {
+    let fleet = counting("n1 n2 n3");
+    let mut worker = fleet["n3"].connect();
+    worker.send("blpop jobs 0\r\n");
+    insist(&mut fleet["n1"].connect(), "tombolo remove n3");
+    assert!(worker.reply().get("error").is_some());
+}
+
+#[apply(simulated)]
+fn of_two_nodes_that_remove_each_other_one_stays() {
+    let mut fleet = counting("n1 n2");
+    fleet.until_voters("n2", "n1 n2");
+    let mut operators = ["n1", "n2"].map(|name| fleet[name].connect());
+    operators[0].send("tombolo remove n2\r\n");
+    operators[1].send("tombolo remove n1\r\n");
+    sleep(Duration::from_secs(20));
+    let voters = |name| fleet.group(name).voters().map(|it| it.name.clone()).collect::<Vec<_>>();
+    let [stays, goes] = if voters("n1") == ["n1"] { ["n1", "n2"] } else { ["n2", "n1"] };
+    fleet.stop(goes);
+    fleet.start("n3");
+    fleet.until_voters("n3", &format!("{stays} n3"));
+    assert_eq!(next_id(&fleet, stays), 2);
+}
+
+#[apply(simulated)]
+fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    fleet.stop("n2 n3");
+    let create = "tombolo create ids consistency strict";
+    let mut operator = fleet["n1"].connect();
+    operator.refused(create, &["TRYAGAIN", "majority of the 3 nodes", "tombolo forget"]);
+    for name in ["n2", "n3"] {
+        insist(&mut operator, &format!("tombolo forget {name}"));
+    }
+    insist(&mut operator, create);
+}

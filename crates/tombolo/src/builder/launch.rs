@@ -98,7 +98,7 @@ impl NodeBuilder {
         self.clusters.iter().chain(&self.zone).try_for_each(|name| check_name(name))?;
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
-        let dir = self.data_dir.take();
+        let dir = self.data_dir.clone();
         let level = dir.as_deref().map_or(Ok(None), kept_level)?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
@@ -220,6 +220,7 @@ impl NodeBuilder {
                 is_new: level.is_none(),
                 zone: self.zone.take(),
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
+                can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
             })),
             clusters,
             address,

@@ -60,11 +60,6 @@ impl Engine {
         Ok(self.table(id))
     }
 
-    /// Returns true if strict tables are created, altered and dropped by their log.
-    pub(crate) fn has_logged_catalog(&self) -> bool {
-        self.upgrade.usable_level() > 15
-    }
-
     /// Returns the views of all fragments of a table. None if it is withdrawn.
     pub(crate) fn views_of(&self, table: &SharedTable) -> Vec<TableView> {
         let node = self.driver.lock();

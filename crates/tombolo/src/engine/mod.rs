@@ -4,6 +4,7 @@
 
 mod effects;
 mod leases;
+mod level15;
 mod linking;
 #[cfg(feature = "strict")]
 mod logged;

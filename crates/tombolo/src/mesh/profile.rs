@@ -11,6 +11,8 @@ pub(crate) struct Profile {
     pub(crate) zone: Option<String>,
     /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
     pub(crate) strict_numbers: Vec<u8>,
+    /// True if the node has a data directory, and was built with strict tables.
+    pub(crate) can_keep_log: bool,
 }
 
 impl Profile {

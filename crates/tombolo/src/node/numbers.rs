@@ -25,6 +25,13 @@ impl Admin<'_> {
         self.node.handle.strict.doubt_about(number)
     }
 
+    /// Returns true if the [doubt](Admin::doubt_about) about a number also concerns a table that
+    /// this node has under it: a peer has told that the number is a strict table's, or the files
+    /// of the log are not read yet. A restore can leave a `db7` beside the strict database 7.
+    pub fn is_told_strict(self, number: u8) -> bool {
+        self.node.handle.strict.is_told(number)
+    }
+
     /// Returns true if a number needs no reservation: this node has
     /// [promised](crate::NodeBuilder::strict_numbers) it, and no member has been met that has not.
     pub fn is_kept_strict(self, number: u8) -> bool {
@@ -38,7 +45,8 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// [`CreateError::NoMajority`] also if a member is away that has not said goodbye.
+    /// [`CreateError::NoMajority`] also if a member is away, unless it has said goodbye and will
+    /// ask the log when it returns.
     ///
     /// # Cancel safety
     ///

@@ -137,6 +137,7 @@ impl Strict {
             shown.stage = stage;
             shown.is_loaded |= stage > Stage::Loading;
             told = shown.told.take_if(|_| stage == Stage::Current);
+            shown.told_numbers.retain(|_| stage != Stage::Current);
         });
         let catalog = self.catalog.load_full().unwrap_or_default();
         // Snapshots of tables that were dropped while the node was down are removed.
@@ -146,11 +147,14 @@ impl Strict {
         self.keep_names_free(&mut node);
     }
 
-    /// Takes in the names of tables that the log may have, further on than this node has applied.
-    pub(super) fn hear_names(&self, names: impl IntoIterator<Item = String>) {
+    /// Takes in names and numbers that the log may have, further on than this node has applied.
+    pub(super) fn hear_names(&self, names: impl IntoIterator<Item = String>, numbers: Vec<u8>) {
         let mut node = self.engine.driver().lock();
         if !self.is_current() {
-            self.shown.send_modify(|shown| shown.told.get_or_insert_default().extend(names));
+            self.shown.send_modify(|shown| {
+                shown.told.get_or_insert_default().extend(names);
+                shown.told_numbers.extend(numbers);
+            });
             self.keep_names_free(&mut node);
         }
     }

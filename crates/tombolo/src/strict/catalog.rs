@@ -28,6 +28,9 @@ pub(super) struct Facts {
     pub(super) numbers: BTreeMap<u8, u64>,
     /// The numbers that are about to be given, by the tokens of their reservations.
     pub(super) reserved: BTreeMap<u64, u8>,
+    /// The seats that the nodes have or had last, with their names. The group drops
+    /// those of absent learners.
+    pub(super) seats: BTreeMap<u64, String>,
     /// The seats of the nodes that were removed, the oldest first.
     pub(super) retired: VecDeque<u64>,
     /// Milliseconds by which the time of the tables is ahead of the cluster time.
@@ -57,8 +60,14 @@ pub(super) enum Change {
         number: u8,
     },
     Release(u64),
-    Retire(BTreeSet<u64>),
+    /// Retires seats, unless another than `after` was retired last. Two removals that are harmless
+    /// each could take the last voters together.
+    Retire {
+        seats: BTreeSet<u64>,
+        after: Option<u64>,
+    },
     Offset(i64),
+    Seats(BTreeMap<u64, String>),
 }
 
 /// The reason why a change has had no effect.
@@ -70,7 +79,7 @@ pub(super) enum Void {
     Taken(String),
     /// There are too many tables.
     Full,
-    /// The table, its epoch or the reservation is gone.
+    /// The table, its epoch or the reservation is gone, or another removal has come first.
     Outdated,
 }
 
@@ -158,11 +167,9 @@ impl Catalog {
                 Ok(())
             }
             Change::Release(token) => self.use_up(Some(token)),
-            Change::Retire(mut seats) => {
-                let retired = &mut self.facts.retired;
-                seats.retain(|seat| !retired.contains(seat));
-                retired.extend(seats);
-                retired.drain(..retired.len().saturating_sub(RETIRED));
+            Change::Retire { seats, after } => self.retire(seats, after),
+            Change::Seats(seats) => {
+                self.facts.seats = seats;
                 Ok(())
             }
             Change::Offset(offset) => {
@@ -173,6 +180,17 @@ impl Catalog {
         };
         self.facts.version += 1;
         Ok(done.map(|()| self.facts.version))
+    }
+
+    fn retire(&mut self, mut seats: BTreeSet<u64>, after: Option<u64>) -> Result<(), Void> {
+        let retired = &mut self.facts.retired;
+        if retired.back().copied() != after {
+            return Err(Void::Outdated);
+        }
+        seats.retain(|seat| !retired.contains(seat));
+        retired.extend(seats);
+        retired.drain(..retired.len().saturating_sub(RETIRED));
+        Ok(())
     }
 
     fn use_up(&mut self, reservation: Option<u64>) -> Result<(), Void> {

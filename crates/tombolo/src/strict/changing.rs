@@ -5,6 +5,7 @@ use super::state::{Message, Strict, answered, encode};
 use crate::mesh::link::Link;
 use crate::model::unchanged::Unchanged;
 use crate::shared::SharedTable;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,19 +138,13 @@ impl Strict {
         let away = |name: &String| {
             Unchanged::NoMajority(format!(
                 "{name} is away, and would give its clients another table as database {number}; \
-                 start it, or run `tombolo forget {name}`"
+                 start it, or run `tombolo forget {name}` if it is gone for good"
             ))
         };
-        let is_away = |name: &&String| self.engine.mesh().named(name).is_none();
-        let mut needed = self.staying();
-        {
-            // A member that has left may still have a dropped table under this number.
-            let node = self.engine.driver().lock_for(None);
-            let has_dropped = !node.dropped().is_empty();
-            let all = node.members().others().map(|known| known.member.id.name.clone());
-            needed.extend(all.filter(|_| has_dropped));
-        }
-        needed.iter().find(is_away).map(away).map_or(Ok(()), Err)?;
+        let mut absent = self.staying();
+        absent.retain(|name| self.engine.mesh().named(name).is_none());
+        absent.extend(self.left_uninformed());
+        absent.first().map(away).map_or(Ok(()), Err)?;
         let token = random();
         let reservation = Reservation { strict: Arc::clone(self), token: Some(token) };
         let version = match self.change(Change::Reserve { token, number }, patience).await {
@@ -160,7 +155,25 @@ impl Strict {
             Err(Unchanged::Uncertain(_)) => return Err(Unchanged::NoMajority(self.unavailable())),
             Err(other) => return Err(other),
         };
-        self.lacking(version, CONFIRMED_WITHIN).await.first().map(away).map_or(Ok(reservation), Err)
+        let mut lacking = self.lacking(version, CONFIRMED_WITHIN).await;
+        // A member may have said goodbye meanwhile.
+        lacking.extend(self.left_uninformed());
+        lacking.first().map(away).map_or(Ok(reservation), Err)
+    }
+
+    /// Returns the members that have said goodbye, and could serve another table under a number
+    /// when they return. They may have a dropped one, or a disk that does not know of the group.
+    fn left_uninformed(&self) -> Vec<String> {
+        let node = self.engine.driver().lock_for(None);
+        let has_dropped = !node.dropped().is_empty();
+        let left = node.members().others().filter(|known| known.state == MemberState::Left);
+        let mut names: Vec<_> = left.map(|known| known.member.id.name.clone()).collect();
+        drop(node);
+        let has_no_seat = |name: &str| {
+            self.engine.membership().can_keep_log(name) && self.seats_of(name).is_empty()
+        };
+        names.retain(|name| has_dropped || has_no_seat(name));
+        names
     }
 
     /// Creates a table unless it exists, and gives it a number.
@@ -239,9 +252,21 @@ impl Strict {
         Ok(self.change_for_all(Change::Drop(table.common_id().0), patience).await?.is_ok())
     }
 
+    /// Returns the seats of a node in the group, or else the one that it had last.
+    fn seats_of(&self, name: &str) -> BTreeSet<u64> {
+        let present = self.group.seats_of(name);
+        let Some(catalog) = self.catalog.load_full().filter(|_| present.is_empty()) else {
+            return present;
+        };
+        // A seat that the group still has may be in use under another name.
+        let in_use = self.group.seats();
+        let logged = catalog.facts.seats.iter().filter(|(seat, _)| !in_use.contains_key(seat));
+        logged.filter(|(_, known)| *known == name).map(|(seat, _)| *seat).collect()
+    }
+
     /// Takes the vote of a node for good. Returns false if it has no seat.
     pub(crate) async fn retire(self: &Arc<Self>, name: &str) -> Result<bool, Unchanged> {
-        let seats = self.group.seats_of(name);
+        let seats = self.seats_of(name);
         let is_founded = self.group.status().is_some_and(|status| status.founded);
         if (is_founded || self.has_tables()) && !self.is_current() {
             return Err(Unchanged::NoMajority(self.unavailable()));
@@ -253,13 +278,8 @@ impl Strict {
             let text = "a node of strict tables can be removed only after `tombolo upgrade finish`";
             return Err(Unchanged::Refused(text.to_owned()));
         }
-        if !self.group.can_spare(&seats) {
-            return Err(Unchanged::Refused(format!(
-                "without {name} the voters would have no majority, so nothing was done; start \
-                 another node with a data directory, or first remove the voters that are down"
-            )));
-        }
-        drop(self.change(Change::Retire(seats.clone()), RETIRED_WITHIN).await?);
+        // Each further attempt follows the removal of another node.
+        while self.try_retire(name, &seats).await?.is_err() {}
         let began = Instant::now();
         while seats.iter().any(|seat| self.group.votes(*seat)) {
             if began.elapsed() >= RETIRED_WITHIN {
@@ -271,6 +291,24 @@ impl Strict {
             sleep(SHOWN_WITHIN / 50).await;
         }
         Ok(true)
+    }
+
+    /// Logs seats as retired, if the voters can spare them beside those that are retired already.
+    async fn try_retire(
+        self: &Arc<Self>,
+        name: &str,
+        seats: &BTreeSet<u64>,
+    ) -> Result<Outcome, Unchanged> {
+        let catalog = self.catalog.load_full().unwrap_or_default();
+        let retired = &catalog.facts.retired;
+        if !self.group.can_spare(&seats.iter().chain(retired).copied().collect()) {
+            return Err(Unchanged::Refused(format!(
+                "without {name} the voters would have no majority, so nothing was done; start \
+                 another node with a data directory, or first remove the voters that are down"
+            )));
+        }
+        let retire = Change::Retire { seats: seats.clone(), after: retired.back().copied() };
+        self.change(retire, RETIRED_WITHIN).await
     }
 
     /// Tells a linked node that it was removed.

@@ -18,6 +18,9 @@ const LAPSE: Duration = Duration::from_secs(15);
 /// Time in which the level, and the last changes of level 15, reach all linked nodes.
 const SPREAD: Duration = Duration::from_millis(500);
 
+/// Number of absent nodes whose seats the catalog keeps.
+const ABSENT: usize = 256;
+
 /// The state of the leader's work.
 #[derive(Default)]
 struct Leading {
@@ -46,6 +49,8 @@ impl Strict {
                 self.failing.notify_waiters();
             }
             let time = self.time();
+            // A node without rounds must also see its clock leave and come back.
+            self.doubts_offset();
             let leader = leaders.borrow_and_update().clone();
             let catalog = self.catalog.load_full();
             match leader {
@@ -104,6 +109,7 @@ impl Strict {
     }
 
     fn next_change(&self, leading: &mut Leading, catalog: &Catalog, time: Told) -> Option<Change> {
+        let seats = Some(self.seats_to_log(catalog)).filter(|seats| *seats != catalog.facts.seats);
         let others = self.other_voters();
         let mut timeline = self.timeline.lock();
         timeline.keep_words_of(|name| self.engine.mesh().named(name).is_some());
@@ -114,7 +120,22 @@ impl Strict {
         };
         leading.reserved = catalog.facts.reserved.keys().map(seen).collect();
         let lapsed = leading.reserved.iter().find(|(_, since)| since.elapsed() >= LAPSE);
-        offset.map(Change::Offset).or(lapsed.map(|(token, _)| Change::Release(*token)))
+        let release = lapsed.map(|(token, _)| Change::Release(*token));
+        offset.map(Change::Offset).or(release).or(seats.map(Change::Seats))
+    }
+
+    /// Returns the seats of the group, and the logged ones of known nodes that have none there.
+    fn seats_to_log(&self, catalog: &Catalog) -> BTreeMap<u64, String> {
+        let present = self.group.seats();
+        let mut seats = catalog.facts.seats.clone();
+        seats.retain(|_, name| !present.values().any(|other| other == name));
+        if !seats.is_empty() {
+            let node = self.engine.driver().lock_for(None);
+            let mut room = 0..ABSENT;
+            seats.retain(|_, name| node.members().knows_name(name) && room.next().is_some());
+        }
+        seats.extend(present);
+        seats
     }
 
     /// Logs the first catalog. A new cluster takes its level for that.

@@ -54,7 +54,7 @@ pub(crate) fn start(
         ended: CancellationToken::new(),
     });
     if !names.is_empty() {
-        strict.hear_names(names);
+        strict.hear_names(names, Vec::new());
         strict.group.need();
     }
     engine.links().set_strict(Box::new(Node(Arc::downgrade(&strict))));
@@ -104,7 +104,7 @@ impl Strict {
             Message::Await { number, version } => {
                 self.answer_at(version, RequestId { origin: link.incarnation, number });
             }
-            Message::Names(names) => self.hear_names(names),
+            Message::Names { names, numbers } => self.hear_names(names, numbers),
             Message::Time(told) => self.hear_time(&link.peer.name, told),
             Message::Removed => self.removed.cancel(),
         }
@@ -124,9 +124,11 @@ impl Node {
 impl StrictEnd for Node {
     fn greet(&self, link: &Link) {
         let Some(strict) = self.0.upgrade() else { return };
-        if strict.shown.borrow().catalog.is_some() {
-            let names = Message::Names(strict.shown_names().into_iter().collect());
-            link.send_strict(false, &[&encode(&names)]);
+        let catalog = strict.shown.borrow().catalog.clone();
+        if let Some(catalog) = catalog {
+            let names = strict.shown_names().into_iter().collect();
+            let numbers = catalog.facts.numbers.keys().copied().collect();
+            link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
         }
     }
 
@@ -142,7 +144,11 @@ impl Host for Node {
         // The members belong to no table, so a large transaction does not hold them up.
         let node = engine.driver().lock_for(None);
         let members = node.members();
-        let staying = members.others().filter(|known| known.state != MemberState::Left);
+        // Those that return after a goodbye must not be a second majority.
+        let counted = members.others().filter(|known| {
+            known.state != MemberState::Left
+                || engine.membership().can_keep_log(&known.member.id.name)
+        });
         let ended = members.others().filter(|known| known.has_surely_ended());
         let catalog = strict.catalog.load();
         Surroundings {
@@ -152,7 +158,7 @@ impl Host for Node {
                 .iter()
                 .map(|it| (it.peer.name.clone(), it.number))
                 .collect(),
-            expected: engine.membership().expected().least.max(1 + staying.count()),
+            expected: engine.membership().expected().least.max(1 + counted.count()),
             is_whole: members.others().all(|known| known.linked),
             ended: ended.map(|known| known.member.id.name.clone()).collect(),
             zones: engine.membership().zones(),

@@ -95,6 +95,12 @@ impl Strict {
         Some(self.shown.borrow().catalog.as_ref()?.numbered(number)?.name().to_owned())
     }
 
+    /// See [`Admin::is_told_strict`](crate::admin::Admin::is_told_strict).
+    pub(crate) fn is_told(&self, number: u8) -> bool {
+        let shown = self.shown.borrow();
+        shown.told_numbers.contains(&number) || shown.told.is_some() && !shown.is_loaded
+    }
+
     /// See [`Admin::doubt_about`](crate::admin::Admin::doubt_about).
     pub(crate) fn doubt_about(&self, number: u8) -> Option<String> {
         let shown = self.shown.borrow();

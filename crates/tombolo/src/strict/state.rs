@@ -2,7 +2,7 @@
 
 use super::catalog::Catalog;
 use super::timeline::{Clocks, Timeline, Told};
-use crate::clock::{now, steady};
+use crate::clock::{now, steady, wall};
 use crate::engine::Engine;
 use crate::sequencer::Sequencer;
 use crate::shared::SharedTable;
@@ -66,9 +66,9 @@ pub(super) enum Message {
     Change { reign: u64, number: u64 },
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
-    /// The sender belongs to a group, whose tables have these names. It is the first message of a
-    /// link.
-    Names(Vec<String>),
+    /// The sender belongs to a group, whose tables have these names and numbers. It is the first
+    /// message of a link.
+    Names { names: Vec<String>, numbers: Vec<u8> },
     /// The time of a node, for its leader.
     Time(Told),
     /// The receiver was removed from the cluster.
@@ -126,6 +126,8 @@ pub(super) struct Shown {
     /// The names that the node's files or its peers have told, if they know of a group. They count
     /// until the log has caught up.
     pub(super) told: Option<BTreeSet<String>>,
+    /// The numbers that its peers have told. They count for as long.
+    pub(super) told_numbers: BTreeSet<u8>,
 }
 
 /// Returns the readings of this node's clocks.
@@ -200,6 +202,12 @@ impl Strict {
     pub(super) fn time(&self) -> Told {
         let offset = self.offset();
         self.timeline.lock().read(clocks(), offset)
+    }
+
+    /// See [`Timeline::doubts`].
+    pub(super) fn doubts_offset(&self) -> bool {
+        let offset = self.offset();
+        self.timeline.lock().doubts(offset, steady().0 as i64, || wall().0 as i64)
     }
 
     /// Returns the table that other nodes know by this id.

@@ -18,6 +18,9 @@ const DELAY: i64 = 1_000;
 /// Milliseconds after which a node with a leader gives up an offset that the leader has not logged.
 const ASTRAY: i64 = 10_000;
 
+/// Milliseconds in which the nodes notice that all clocks have come back, and log that.
+const RETURN: i64 = 2_500;
+
 /// Readings of a node's clocks, in milliseconds.
 #[derive(Clone, Copy)]
 pub(super) struct Clocks {
@@ -52,6 +55,8 @@ pub(super) struct Timeline {
     earliest: Option<i64>,
     /// The steady time since which all words of the voters have refuted this node's time.
     refuted: Option<i64>,
+    /// The steady time since which this machine's clock has shown the time, despite an offset.
+    returned: Option<i64>,
 }
 
 impl Timeline {
@@ -100,6 +105,16 @@ impl Timeline {
     /// Returns true if the leader may use `time`: the voters are neither far behind it nor ahead.
     pub(super) fn allows(&self, time: i64) -> bool {
         time <= self.limit() && self.earliest.is_none_or(|it| it <= time + self.tolerance + DELAY)
+    }
+
+    /// Returns true for a moment after this machine's clock has come back from the jump that the
+    /// logged offset stands for. The clocks of the clients may be back too, and the offset would
+    /// then falsify their absolute expiries.
+    pub(super) fn doubts(&mut self, offset: i64, steady: i64, wall: impl Fn() -> i64) -> bool {
+        let is_large = offset.abs() > 2 * self.tolerance;
+        let is_back = is_large && (wall() - steady - self.ahead).abs() <= self.tolerance;
+        self.returned = is_back.then(|| self.returned.unwrap_or(steady));
+        self.returned.is_some_and(|since| steady - since < RETURN)
     }
 
     /// Takes in the time of another node.
@@ -210,6 +225,18 @@ mod tests {
         assert!(!leader.allows(own));
         leader.give_in(woken, 0);
         assert_eq!(leader.read(woken, 0).time, START + 60_000);
+    }
+
+    #[test]
+    fn a_clock_that_comes_back_alone_is_waited_for_once() {
+        let mut leader = Timeline::new(0);
+        let mut doubts = |passed, jump| {
+            leader.read(clocks(passed, DAY), -DAY);
+            leader.doubts(-DAY, START + passed, || START + passed + jump)
+        };
+        assert!(!doubts(0, DAY));
+        assert!(doubts(100, 0) && doubts(RETURN, 0));
+        assert!(!doubts(100 + RETURN, 0) && !doubts(ASTRAY, 0));
     }
 
     #[test]

@@ -214,7 +214,7 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
     let number = number.transpose()?;
     let name = number.map_or_else(|| quoted(args.at(1), 256), |number| shared.table_name(number));
     let table = match (shared.node.raw_table(&name), number) {
-        (Some(table), Some(number)) if shared.lacks_logged_number(&table, number) => {
+        (Some(table), Some(number)) if !shared.is_settled(&table, number) => {
             shared.open_database(number).await?
         }
         (Some(table), _) => table,

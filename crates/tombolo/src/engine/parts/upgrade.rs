@@ -12,6 +12,7 @@ use crate::engine::parts::links::Links;
 use crate::mesh::handshake::Local;
 use crate::mesh::link::Link;
 use crate::mesh::profile::Profile;
+use crate::patience::aside;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -198,13 +199,13 @@ impl Upgrade {
         if is_done() {
             return Ok(());
         }
-        let dir = self.dir.lock();
+        let dir = aside(|| self.dir.lock());
         if is_done() {
             return Ok(());
         }
         assert!(level <= PROTOCOL, "the level is raised only to one that this release speaks");
         if let Some(dir) = &*dir {
-            keep(dir, level).map_err(|error| {
+            aside(|| keep(dir, level)).map_err(|error| {
                 let dir = dir.display();
                 format!(
                     "cannot keep level {level} in {dir}: {error}. Mend that, and run `tombolo \

@@ -120,6 +120,13 @@ impl Membership {
         profiles.iter().filter_map(|(name, it)| Some((name.clone(), it.zone.clone()?))).collect()
     }
 
+    /// Returns true if the last profile of a member says that it can keep a log. Such a node may
+    /// return after its goodbye, and trust what its disk knows of the cluster.
+    #[cfg(feature = "strict")]
+    pub(crate) fn can_keep_log(&self, name: &str) -> bool {
+        self.profiles.lock().get(name).is_some_and(|it| it.can_keep_log)
+    }
+
     /// Returns true if the last profile of a member lacks a number.
     #[cfg(feature = "strict")]
     pub(crate) fn may_give_away(&self, name: &str, number: u8) -> bool {
