@@ -13,11 +13,12 @@ from checker import examples, mutants, verdict
 from checker.cluster import Cluster, spawn
 from checker.history import OK, Client, History
 from checker.nemesis import CUTS, FAULTS, Nemesis
+from checker.tables import Churn
 from checker.workloads import WORKLOADS, Queue
 from nodes import wait_for
 
 # The rounds of the short run.
-SHORT = ["cut-leader", "kill-leader", "pause-leader+clocks", "stop-leader", "lose-disk",
+SHORT = ["cut-leader", "kill-leader", "pause-leader+clocks", "stop-leader", "replace",
          "deaf-leader", "link-leader+clock", "kill-all"]
 
 
@@ -52,11 +53,19 @@ class Run:
             self.violations.append(f"a client of n{node + 1} cannot go on: {error!r}")
         client.close()
 
+    def change_tables(self):
+        churn = Churn(self.cluster.ports, random.Random(self.options.seed), self.has_ended)
+        self.violations.extend(churn.run())
+        if not churn.lives:
+            self.violations.append("the run proves nothing: no table was created and dropped")
+
     def record(self, inject):
         self.cluster.start_all()
         tasks = self.workloads * 8 if self.options.jobs else self.workloads + [None, None]
         clients = [spawn(self.work, node, workload, seed)
                    for node in self.cluster.all for seed, workload in enumerate(tasks)]
+        if self.cluster.is_strict:
+            clients.append(spawn(self.change_tables))
         self.nemesis.wait_for_writes(all, "on every node at the start")
         inject(self)
         # A busy machine gets more time for enough requests.

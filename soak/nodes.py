@@ -32,6 +32,7 @@ class Nodes:
         self.flags = list(flags)
         self.ports = [base + 10 * node for node in range(count)]
         self.seeds = [f"127.0.0.1:{port + 2}" for port in self.ports]
+        self.names = [f"n{node + 1}" for node in range(count)]
         self.processes = [None] * count
         self.alive = [False] * count
 
@@ -41,7 +42,7 @@ class Nodes:
                      for at, what in enumerate(["resp", "http", "listen"])]
         log = open(os.path.join(self.folder, f"n{node + 1}.log"), "ab")
         self.processes[node] = subprocess.Popen(
-            [self.binary, "serve", "--name", f"n{node + 1}", "--cluster-name", "soak",
+            [self.binary, "serve", "--name", self.names[node], "--cluster-name", "soak",
              "--drills", "--join", ",".join(self.seeds), *addresses, *self.flags, *flags],
             stdout=log, stderr=log, env=environment)
 
@@ -64,8 +65,8 @@ class Nodes:
         return [process.wait() for process in self.processes if process]
 
     def cut(self, one, other):
-        self.http(one, f"/api/v1/drills/cut?peer=n{other + 1}", "POST")
-        self.http(other, f"/api/v1/drills/cut?peer=n{one + 1}", "POST")
+        self.http(one, f"/api/v1/drills/cut?peer={self.names[other]}", "POST")
+        self.http(other, f"/api/v1/drills/cut?peer={self.names[one]}", "POST")
 
     def heal(self, node):
         """Heals the links that this node has cut. Cuts made by other nodes stay."""

@@ -8,6 +8,7 @@ import signal
 import socket
 import threading
 import time
+import urllib.error
 
 from nodes import Nodes, wait_for
 
@@ -42,7 +43,7 @@ class Proxy:
     def serve(self, outer):
         with contextlib.suppress(OSError), outer:
             # The first message names the cluster, and then the node that dials (docs/protocol.md).
-            name = re.search(rb"\x04soak\x02n(\d)", outer.recv(4096, socket.MSG_PEEK))
+            name = re.search(rb"\x04soak\x02[a-z](\d)", outer.recv(4096, socket.MSG_PEEK))
             if not name:
                 return
             dialer = int(name[1]) - 1
@@ -120,6 +121,20 @@ class Cluster(Nodes):
             # libfaketime removes these files only at a normal exit.
             for leftover in glob.glob(f"/dev/shm/*faketime_s??_{process.pid}"):
                 os.remove(leftover)
+
+    def rename(self, node):
+        """Gives a node the next letter of the alphabet. Returns its former name."""
+        old = self.names[node]
+        self.names[node] = chr(ord("a") + (ord(old[0]) - ord("a") + 1) % 26) + old[1:]
+        return old
+
+    def remove(self, name):
+        """Tries to take a node out of the cluster. Returns true if it is no member afterwards."""
+        try:
+            self.http(self.leader(), f"/api/v1/members/remove?name={name}", "POST")
+        except OSError as error:
+            return isinstance(error, urllib.error.HTTPError) and error.code == 404
+        return True
 
     def set_clock(self, node, seconds_ahead):
         with open(self.path(node, "next"), "w") as file:

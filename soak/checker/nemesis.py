@@ -9,7 +9,8 @@ from nodes import wait_for
 from .cluster import RESET, SILENT
 
 # Faults that strike one node. With the ending `-leader` that is the leader, else any node.
-OF_ONE = ["lose-disk", "kill", "stop", "pause", "clock", "cut", "reset", "deaf", "mute", "link"]
+LOSSES = ["lose-disk", "replace"]
+OF_ONE = LOSSES + ["kill", "stop", "pause", "clock", "cut", "reset", "deaf", "mute", "link"]
 FAULTS = [fault + ending for fault in OF_ONE for ending in ["", "-leader"]]
 FAULTS += ["kill-all", "restart-others", "clocks", "halves", "bridge"]
 CUTS = [fault for fault in FAULTS if fault.removesuffix("-leader") in
@@ -21,6 +22,8 @@ class Nemesis:
         self.cluster, self.history, self.random = cluster, history, random
         # Seconds by which all clocks are ahead.
         self.ahead = 0
+        # Names of the nodes that were replaced, and are still members.
+        self.replaced = []
 
     def random_round(self, faults):
         """Plays one fault, or two at once. Some rounds are shorter than an election."""
@@ -33,14 +36,15 @@ class Nemesis:
         nodes that must still take writes have taken one."""
         cluster = self.cluster
         # A group survives one lost disk at a time. Two faults that lose one strike the same node.
-        if any(fault.startswith("lose-disk") for fault in faults):
+        losses = [fault for fault in faults if fault.removesuffix("-leader") in LOSSES]
+        if losses:
             wait_for(cluster.all_vote, "all nodes vote")
         leader = cluster.leader()
         start = self.history.now()
         victims = {fault: leader if fault.endswith("-leader") else self.random.choice(cluster.all)
                    for fault in faults}
-        if "lose-disk" in victims and "lose-disk-leader" in victims:
-            victims["lose-disk"] = leader
+        if len(losses) > 1:
+            victims.update(dict.fromkeys(losses, leader))
         name = "+".join(faults)
         with open(f"{cluster.folder}/faults.log", "a") as log:
             print(f"{start:.4f} s, {time.strftime('%X', time.gmtime())} UTC: leader n{leader + 1},",
@@ -53,6 +57,9 @@ class Nemesis:
         time.sleep(seconds)
         self.repair()
         self.wait_for_writes(all, f"on every node after {name}")
+        while self.replaced:
+            old = self.replaced.pop()
+            wait_for(lambda: cluster.remove(old), f"the removal of {old}")
         self.history.rounds.append((start, self.history.now(), name))
 
     def wait_for_writes(self, quantifier, when):
@@ -100,6 +107,11 @@ class Nemesis:
     def lose_disk(self, node):
         self.kill(node)
         shutil.rmtree(self.cluster.path(node, "data"), ignore_errors=True)
+
+    def replace(self, node):
+        """Puts an empty machine with another name in the place of a node."""
+        self.lose_disk(node)
+        self.replaced.append(self.cluster.rename(node))
 
     def pause(self, node):
         self.cluster.send(node, signal.SIGSTOP)
