@@ -142,7 +142,7 @@ impl Cluster {
         let node = Box::leak(Box::new(Node {
             machine: Machine::add(number, self.plan.flush).await,
             has_disk,
-            zone: self.plan.has_zones.then(|| ["eu/a", "eu/b", "us"][usize::from(number % 3)]),
+            zone: self.plan.zones.map(|zones| zones[usize::from(number % 3)]),
             is_member: Cell::new(true),
             held_down: Cell::new(0),
             started: Cell::default(),

@@ -18,6 +18,9 @@ const BESIDE_TABLES: [Action; 9] = [
     Action::PowerCutAll,
 ];
 
+/// Three zones in two sites, and in three.
+const ZONES: [[&str; 3]; 2] = [["eu/a", "eu/b", "us"], ["eu/a", "us/a", "asia/a"]];
+
 #[derive(Debug)]
 pub struct Plan {
     /// Number of nodes at the beginning.
@@ -37,8 +40,8 @@ pub struct Plan {
     pub clients: usize,
     /// True if the clients prefer the databases that merge, and else the strict ones.
     pub prefers_merging: bool,
-    /// True if the nodes stand in three zones, by turns.
-    pub has_zones: bool,
+    /// The zones in which the nodes stand, by turns.
+    pub zones: Option<[&'static str; 3]>,
     /// True if the cluster begins at the protocol level of the release before.
     pub is_old: bool,
     /// Length of a step. No packet is faster.
@@ -55,7 +58,8 @@ pub struct Plan {
 
 impl Plan {
     pub fn has_clock_jumps(&self) -> bool {
-        [Action::ClockJump, Action::ClockJumpAll].iter().any(|jump| self.actions.contains(jump))
+        let jumps = [Action::ClockJump, Action::ClockJumpAll, Action::ClocksReturn];
+        jumps.iter().any(|jump| self.actions.contains(jump))
     }
 
     pub fn draw() -> Plan {
@@ -80,7 +84,7 @@ impl Plan {
             has_ballast: !is_about_tables && percent(15),
             clients: one_of([4, 8, 12]),
             prefers_merging,
-            has_zones: percent(30),
+            zones: ZONES.get(chance::within(0..7) as usize).copied(),
             is_old,
             tick: Duration::from_millis(one_of([1, 2, 5, 5, 10, 10, 10, 10, 10, 10])),
             delay: Duration::from_millis(one_of([1, 1, 10, 40])),

@@ -32,6 +32,7 @@ pub enum Promise {
     BoundedTime,
     Serves,
     SidesServe,
+    Pauses,
     Voters,
     Sentinel,
     Alarm,
@@ -49,6 +50,7 @@ impl Promise {
             Promise::OwnWrites => "a connection reads its own writes",
             Promise::Messages => "a listener gets every message, or loses its connection",
             Promise::SidesServe => "every side of a split serves the tables that merge",
+            Promise::Pauses => "a frozen follower harms nobody",
             Promise::OneHolder => "a lock has one holder",
             Promise::JobsOnce => "each job goes to one worker",
             Promise::NothingLost => "an acknowledged write stays",
@@ -86,6 +88,7 @@ listed! {
         Stop,
         StopAll,
         Freeze,
+        FreezeFollower,
         Failovers,
         SlowDisk,
         FailingDisk,
@@ -93,6 +96,7 @@ listed! {
         HangingDisk,
         ClockJump,
         ClockJumpAll,
+        ClocksReturn,
         ClockDrift,
         FullMemory,
         LoseDisk,
@@ -136,6 +140,7 @@ listed! {
         DiskTakenUp,
         Shadowed,
         NodeRemoved,
+        NameReused,
     }
 }
 

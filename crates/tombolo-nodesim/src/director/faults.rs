@@ -155,6 +155,9 @@ impl Director {
             Fault::Clocks(nodes) => {
                 tell_of(&nodes, "the clock is set right");
                 nodes.iter().for_each(|node| node.machine.set_clock(Clock::default()));
+                // Clocks are compared once a second, and keys may expire with the step that
+                // follows.
+                self.clocks_settle = now() + seconds(2);
             }
             Fault::Memory(node) => {
                 tell_of(&[node], "the memory limit is lifted");

@@ -52,7 +52,10 @@ pub async fn listing(cluster: &'static Cluster, node: &'static Node) -> Outcome<
 }
 
 /// Returns the voters that a node knows, each with true if it is up.
-async fn voters(cluster: &'static Cluster, node: &'static Node) -> Outcome<Vec<(String, bool)>> {
+pub async fn voters(
+    cluster: &'static Cluster,
+    node: &'static Node,
+) -> Outcome<Vec<(String, bool)>> {
     let status = client::ask(cluster, node, "TOMBOLO STATUS").await?;
     let members = field(field(&status, "strict"), "members").elements().iter();
     let is_set = |member: &Reply, name| number(field(member, name)) == 1;
@@ -94,9 +97,14 @@ impl Director {
             director.check_whole().await
         })
         .await;
+        if std::mem::take(&mut self.is_finishing) {
+            // The leader logs the strict tables a moment after the level has reached it.
+            sleep(seconds(2)).await;
+            self.is_old = false;
+        }
         self.was_whole = now();
         let doubt = self.breaks.checked_sub(2).map_or(0, |more| 60.min(2 << more.min(5)));
-        self.cluster.begin_whole(now() + seconds(doubt));
+        self.cluster.begin_whole(self.clocks_settle.max(now() + seconds(doubt)));
     }
 
     async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Lack>) {
@@ -165,9 +173,13 @@ impl Director {
             self.check_still_node(node, *master).await;
             self.check_side(node).await;
         }
+        // At the level before, a strict table waits for its cluster like all others.
+        let waiting = probed.iter().filter(|(node, served, _)| self.is_starting(node, served));
+        let waits =
+            |node: &Node| self.is_old && waiting.clone().any(|(it, ..)| it.name() == node.name());
         if probed.iter().any(|(_, served, _)| served.is_ok()) {
             see(Sight::ProbedMajority);
-        } else if let Some(majority) = self.healthy_majority().await {
+        } else if let Some(majority) = self.healthy_majority(waits).await {
             let answers: Vec<_> = probed.iter().map(|(node, it, _)| (node.name(), it)).collect();
             let text = format!("{} are healthy and linked: {answers:?}", names(&majority));
             fail(Promise::Serves, text);
@@ -187,16 +199,20 @@ impl Director {
         if self.faults.iter().any(|fault| matches!(fault, Fault::Slow(..)) || fault.harms(node)) {
             return;
         }
-        // A node that has started since may still wait for others (`docs/starting.md`).
-        let is_new = node.started.get() > self.was_whole;
-        let is_starting =
-            |text: &str| is_new && (text.starts_with("LOADING") || text.contains("has started"));
         if serves(self.cluster, node, "2").await.is_err()
-            && let Err(miss) = serves(self.cluster, node, "2").await
-            && !is_starting(miss.text())
+            && let served = serves(self.cluster, node, "2").await
+            && let Err(miss) = &served
+            && !self.is_starting(node, &served)
         {
             fail(Promise::SidesServe, format!("{} answers {:?}", node.name(), miss.text()));
         }
+    }
+
+    /// Returns true if a node that has started since the cluster was whole says that it still waits
+    /// for others (`docs/starting.md`).
+    fn is_starting(&self, node: &Node, served: &Outcome<()>) -> bool {
+        let says_so = |text: &str| text.starts_with("LOADING") || text.contains("has started");
+        node.started.get() > self.was_whole && served.as_ref().is_err_and(|it| says_so(it.text()))
     }
 
     /// Checks what a node says after its faults have lasted.
@@ -224,7 +240,7 @@ impl Director {
         }
         // A node that has neither a log nor a leader lists no voter.
         let has_shrunk = (1..self.voters.len()).contains(&voters.len());
-        if has_shrunk && self.gone.is_empty() && !self.cluster.plan.has_zones {
+        if has_shrunk {
             fail(Promise::Voters, format!("by absence alone, {} has {voters:?}", node.name()));
         }
         let is_full = node.machine.disk.health() == Health::Full;
@@ -238,12 +254,14 @@ impl Director {
     }
 
     /// Returns a majority of the voters that have no fault and reach each other, if there is one.
-    async fn healthy_majority(&self) -> Option<Vec<&'static Node>> {
+    /// A node that `waits` does not count.
+    async fn healthy_majority(&self, waits: impl Fn(&Node) -> bool) -> Option<Vec<&'static Node>> {
         let mut healthy: Vec<&'static Node> = Vec::new();
         for node in self.cluster.members() {
             let is_linked =
                 |other: &&Node| network::between(node.machine.ip, other.machine.ip).is_none();
             if !self.faults.iter().any(|fault| fault.harms(node))
+                && !waits(node)
                 && self.voters.iter().any(|voter| voter == node.name())
                 && healthy.iter().all(is_linked)
             {

@@ -2,13 +2,13 @@
 //!
 //! Each function returns false if the cluster has no place for it now.
 
-use super::faults::end;
+use super::faults::{Fault, end};
 use super::health::serves;
 use super::{Director, seconds};
 use crate::client;
 use crate::cluster::{DATA_DIR, Node, tell_of};
-use crate::story::fail;
-use crate::verdict::{Action, Promise};
+use crate::story::{fail, see};
+use crate::verdict::{Action, Promise, Sight};
 use std::path::Path;
 use tokio::time::sleep;
 use tombolo_platform::disk::Drive;
@@ -32,6 +32,16 @@ pub(super) fn make_old(node: &Node) {
     write().expect("the disk is new");
 }
 
+/// Ends a node, and gives it an empty disk. It stays down until the result is mended.
+async fn swap_disk(node: &'static Node, how: Action) -> Fault {
+    let down = end(how, vec![node]).await;
+    tell_of(&[node], "gets an empty disk");
+    *node.machine.disk.drive.lock() = Drive::default();
+    node.saved.lock().clear();
+    sleep(chance::millis(100..5_000)).await;
+    down
+}
+
 impl Director {
     /// Asks a node to finish the upgrade. Faults may last meanwhile.
     pub(super) async fn finish_upgrade(&mut self) -> bool {
@@ -40,6 +50,7 @@ impl Director {
         let is_done = self.is_old && client::http(self.cluster, node, finish, &[]).await.is_ok();
         if is_done {
             tell_of(&[node], "the upgrade is finished");
+            self.is_finishing = true;
         }
         is_done
     }
@@ -48,11 +59,10 @@ impl Director {
     pub(super) async fn upgrade(&mut self) {
         if self.is_old {
             self.mend_all().await;
-            if !self.finish_upgrade().await {
+            if !self.finish_upgrade().await && self.is_old {
                 fail(Promise::Serves, "a whole cluster cannot finish its upgrade");
             }
-            self.is_old = false;
-            sleep(seconds(1)).await;
+            self.wait_until_whole().await;
         }
     }
 
@@ -72,11 +82,7 @@ impl Director {
             self.strike(Action::Isolate, self.cluster.any_member()).await;
             sleep(seconds(4)).await;
         }
-        let down = end(one_of([Action::Kill, Action::PowerCut]), vec![node]).await;
-        tell_of(&[node], "gets an empty disk");
-        *node.machine.disk.drive.lock() = Drive::default();
-        node.saved.lock().clear();
-        sleep(chance::millis(100..5_000)).await;
+        let down = swap_disk(node, one_of([Action::Kill, Action::PowerCut])).await;
         if is_amid_cuts {
             self.mend_each().await;
             self.strike(Action::Isolate, self.cluster.any_member()).await;
@@ -134,6 +140,10 @@ impl Director {
         self.cluster.end_whole();
         let node = self.cluster.add(true).await;
         tell_of(&[node], "added");
+        self.wait_until_ready(node).await;
+    }
+
+    async fn wait_until_ready(&self, node: &'static Node) {
         let deadline = now() + seconds(60);
         while now() < deadline && serves(self.cluster, node, "1").await.is_err() {
             sleep(seconds(1)).await;
@@ -203,11 +213,22 @@ impl Director {
             return false;
         }
         old.truncate(one_of([1, 2, 3, 5]));
+        let keeps_names = percent(35);
         for node in old {
-            self.start_new_node().await;
-            sleep(seconds(15)).await;
-            self.retire(node, one_of([Action::PowerCut, Action::PowerCut, Action::Stop])).await;
-            sleep(seconds(5)).await;
+            let how = one_of([Action::PowerCut, Action::PowerCut, Action::Stop]);
+            if keeps_names {
+                see(Sight::NameReused);
+                self.cluster.end_whole();
+                let down = swap_disk(node, how).await;
+                self.mend(down).await;
+                self.wait_until_ready(node).await;
+                sleep(seconds(15)).await;
+            } else {
+                self.start_new_node().await;
+                sleep(seconds(15)).await;
+                self.retire(node, how).await;
+                sleep(seconds(5)).await;
+            }
         }
         self.wait_until_whole().await;
         true

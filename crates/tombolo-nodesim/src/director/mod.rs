@@ -4,6 +4,7 @@ mod faults;
 mod health;
 mod lifecycle;
 mod merging;
+mod scenes;
 mod tables;
 
 use crate::cluster::{Cluster, Holder, Node};
@@ -34,11 +35,15 @@ struct Director {
     gone: Vec<&'static Node>,
     /// True until the upgrade of a cluster that has begun at the level before is finished.
     is_old: bool,
+    /// True once a node has finished that upgrade. The others know it when the cluster is whole.
+    is_finishing: bool,
     /// The most times that a link may have broken. From two on, writers do not wait for the peer
     /// for a while, although the cluster is whole (`docs/failure-detection.md`).
     breaks: u32,
     /// The last time at which the cluster was found whole.
     was_whole: Duration,
+    /// The time by which all nodes have noticed that the clocks were set right.
+    clocks_settle: Duration,
     tables: Tables,
     merging: Vec<merging::Merging>,
 }
@@ -66,8 +71,10 @@ async fn direct(plan: Plan, outside: &'static Process) {
         voters: Vec::new(),
         gone: Vec::new(),
         is_old: cluster.plan.is_old,
+        is_finishing: false,
         breaks: 0,
         was_whole: Duration::ZERO,
+        clocks_settle: Duration::ZERO,
         tables: Tables::default(),
         merging: Vec::new(),
     };
@@ -125,6 +132,8 @@ impl Director {
             Action::FinishUpgrade => self.finish_upgrade().await,
             Action::MoveCluster => self.move_cluster().await,
             Action::Failovers => self.fail_over().await,
+            Action::FreezeFollower => self.freeze_follower().await,
+            Action::ClocksReturn => self.turn_clocks_and_back().await,
             Action::LoseDisk => self.lose_disk().await,
             Action::FlipBit => self.flip_bit().await,
             Action::AddNode => self.add_node().await,

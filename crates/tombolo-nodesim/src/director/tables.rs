@@ -1,6 +1,6 @@
 //! Tables that are created, altered, dropped and restored, at any time and on any node.
 
-use super::health::listing;
+use super::health::{listing, voters};
 use super::{Director, seconds};
 use crate::client::{self, Client, Miss, Outcome, text};
 use crate::cluster::{Node, tell_of};
@@ -238,13 +238,16 @@ impl Director {
     /// Drops what the node shows under the name. That may be another table than the strict one.
     async fn drop(&mut self, node: &'static Node, name: &str, table: &mut Table) {
         let is_shown = self.is_strict_on(node, name).await;
-        // A node on a side without a majority cannot learn of the strict table meanwhile.
-        let has_majority = self.is_with_most_voters(node);
-        let is_meant = is_shown || has_majority;
+        // A node on a side without a majority cannot learn of the strict table meanwhile. Learners
+        // on its side may have taken the place of voters.
+        let side = self.side_of(node);
+        let could_vote = 2 * side.iter().filter(|it| it.has_disk).count() > self.voters.len();
+        let is_meant = is_shown || could_vote;
         let strict = table.strict.filter(|_| is_meant);
         strict.inspect(|database| database.has_ended.set(true));
         let dropped = self.command(node, &format!("TOMBOLO DROP {name}")).await;
-        if dropped.is_ok() && is_shown && !has_majority {
+        if dropped.is_ok() && is_shown && (!could_vote || self.lacks_most_voters(node, &side).await)
+        {
             fail(Promise::TablesStay, format!("{} drops {name} without a majority", node.name()));
         }
         if is_refused(&dropped) {
@@ -260,8 +263,15 @@ impl Director {
         }
     }
 
-    /// Returns true if the links lead from a node to enough nodes for a majority of the voters.
-    fn is_with_most_voters(&self, node: &'static Node) -> bool {
+    /// Returns true if a side has no majority of the voters that one of its nodes lists.
+    async fn lacks_most_voters(&self, node: &'static Node, side: &[&Node]) -> bool {
+        let Ok(voters) = voters(self.cluster, node).await else { return false };
+        let is_here = |(name, _): &&(String, bool)| side.iter().any(|it| it.name() == name);
+        !voters.is_empty() && 2 * voters.iter().filter(is_here).count() <= voters.len()
+    }
+
+    /// Returns the nodes to which links lead from a node, also by way of others.
+    fn side_of(&self, node: &'static Node) -> Vec<&'static Node> {
         let members = self.cluster.members();
         let mut side = vec![node];
         for _ in &members {
@@ -270,9 +280,7 @@ impl Director {
             };
             side = members.iter().copied().filter(is_near).collect();
         }
-        // Learners on this side may have taken the place of voters.
-        let is_able = |it: &&&Node| it.has_disk;
-        2 * side.iter().filter(is_able).count() > self.voters.len()
+        side
     }
 
     async fn is_strict_on(&self, node: &'static Node, name: &str) -> bool {

@@ -1,7 +1,7 @@
 //! A lock with a lease and a fencing token, by the recipe of `docs/consistency.md`.
 
 use super::{Database, next};
-use crate::client::{Client, Miss, Outcome, number, text};
+use crate::client::{Client, Outcome, number};
 use crate::cluster::Cluster;
 use crate::story::{at, see};
 use crate::verdict::{Promise, Sight};
@@ -100,21 +100,13 @@ pub async fn check_expiry(
     }
 }
 
-/// Checks that a strict table takes an absolute expiry by the right time, whatever the clocks have
-/// done before.
-pub async fn check_absolute_expiry(database: &Database, client: &mut Client) -> Outcome<()> {
-    if !database.is_strict() {
-        return Ok(());
-    }
+/// Checks that a strict table takes an absolute expiry by the clocks, which must all be right.
+/// Returns the complaint, if there is one.
+pub async fn check_absolute_expiry(client: &mut Client) -> Outcome<Option<String>> {
     let began = now();
-    client.select(0).await?;
-    let seconds: i64 = text(&client.ask("TIME").await?.elements()[0]).parse().expect("a number");
-    client.select(&database.selector).await?;
-    client.ask(&format!("SET lease 1 EXAT {}", seconds + 60)).await?;
+    let ends = client.node.machine.wall().as_secs() + 60;
+    client.ask(&format!("SET lease 1 EXAT {ends}")).await?;
     let left = number(&client.ask("TTL lease").await?) as i64;
-    if (left - 60).abs() > (2 * DRIFT + now() - began).as_secs() as i64 {
-        let text = format!("{} gives a lease of a minute {left} s", client.node.name());
-        return Err(Miss::Refused(text));
-    }
-    Ok(())
+    let is_off = (left - 60).abs() > (2 * DRIFT + now() - began).as_secs() as i64;
+    Ok(is_off.then(|| format!("{} gives a lease of a minute {left} s", client.node.name())))
 }

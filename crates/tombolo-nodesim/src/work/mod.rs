@@ -3,11 +3,11 @@
 mod journal;
 mod ledger;
 pub mod listening;
-mod lock;
+pub mod lock;
 mod merging;
 mod queue;
 
-use crate::client::{self, BOUND, Client, Outcome, field, text};
+use crate::client::{self, BOUND, Client, Miss, Outcome, field, text};
 use crate::cluster::{Cluster, Node};
 use crate::story;
 use crate::verdict::Promise;
@@ -142,7 +142,12 @@ impl Database {
                     _ => Duration::ZERO,
                 };
                 lock::check_expiry(self, client, runs_from).await?;
-                lock::check_absolute_expiry(self, client).await?;
+                // A process that has started amid wrong clocks needs some seconds more.
+                if self.is_strict()
+                    && let Some(text) = lock::check_absolute_expiry(client).await?
+                {
+                    return Err(Miss::Refused(text));
+                }
                 queue.check_end(self, client).await
             }
         }

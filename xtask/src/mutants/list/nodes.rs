@@ -91,7 +91,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         name: "a node that lost its disk keeps its seat",
         file: "tombolo-raft/src/manager/state.rs",
         right: "Standing { seat: random(), can_vote: dir.is_some(), ..Standing::default() }",
-        wrong: "Standing { seat: xxhash_rust::xxh3::xxh3_64(self.name.as_bytes()), \
+        wrong: "Standing { seat: xxhash_rust::xxh3::xxh3_64(group.name.as_bytes()), \
                 can_vote: dir.is_some(), ..Standing::default() }",
     },
     Planted {
@@ -262,6 +262,36 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         file: "tombolo-raft/src/log/mod.rs",
         right: "state.waiting.push(flushed)",
         wrong: "flushed.io_completed(Ok(())); state.waiting.push(IOFlushed::noop())",
+    },
+    Planted {
+        name: "an offset is used although the clocks have come back",
+        file: "tombolo/src/strict/timeline.rs",
+        right: "offset.abs() > 2 * self.tolerance",
+        wrong: "false",
+    },
+    Planted {
+        name: "writers wait for a silent follower",
+        file: "tombolo/src/mesh/silence.rs",
+        right: "probed > heard",
+        wrong: "false",
+    },
+    Planted {
+        name: "a new table waits for a frozen follower",
+        file: "tombolo/src/engine/silence.rs",
+        right: "self.is_needed() || is_opening",
+        wrong: "self.is_needed()",
+    },
+    Planted {
+        name: "a node that wakes answers before it has caught up",
+        file: "tombolo/src/engine/waking.rs",
+        right: "catch_up(&engine, woken).await",
+        wrong: "0",
+    },
+    Planted {
+        name: "a node that wakes runs the commands of clients that have left",
+        file: "tombolo/src/mesh/pauses.rs",
+        right: "self.is_behind(now) || found.0 < self.old_before.load(Acquire)",
+        wrong: "false",
     },
     Planted {
         name: "a forgotten member is not saved",

@@ -1,0 +1,107 @@
+//! Single faults in a whole cluster, with promises that hold only then.
+//!
+//! Each function returns false if the cluster has no place for it now.
+
+use super::{Director, seconds};
+use crate::client::{Client, Outcome, number, text};
+use crate::cluster::Node;
+use crate::story::fail;
+use crate::verdict::{Action, Promise};
+use crate::work::lock::check_absolute_expiry;
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of, percent};
+use tombolo_world::now;
+
+/// Most packets that a write and the probe of a silent follower need, one after the other.
+const WAYS: u32 = 8;
+
+impl Director {
+    /// Ends all faults, and waits until writers wait for all nodes.
+    async fn calm_down(&mut self) {
+        self.mend_all().await;
+        sleep(self.cluster.whole_since().unwrap_or_default().saturating_sub(now())).await;
+    }
+
+    async fn client_of(&self, node: &'static Node, database: u8) -> Outcome<Client> {
+        let mut client = Client::connect(self.cluster, node).await?;
+        client.select(database).await.map(|()| client)
+    }
+
+    /// Freezes a node that does not lead the ordered database. Writers must go on within a second.
+    /// When it wakes, it must show their writes, and run nothing for clients that have given up.
+    pub(super) async fn freeze_follower(&mut self) -> bool {
+        self.calm_down().await;
+        let mut others = self.cluster.members();
+        others.sort_by_key(|node| node.name());
+        if others.len() < 2 {
+            return false;
+        }
+        let follower = others.remove(chance::within(1..others.len() as u64) as usize);
+        let other = chance::pick(others).expect("the leader is left");
+        self.write_beside(follower, other).await.is_ok()
+    }
+
+    async fn write_beside(&mut self, follower: &'static Node, other: &'static Node) -> Outcome<()> {
+        let [state, jobs] = ["state", "jobs"].map(|key| format!("{key}:{}", chance::any()));
+        let mut writer = self.client_of(other, 2).await?;
+        let mut reader = self.client_of(follower, 2).await?;
+        let leavers = [self.client_of(follower, 2).await?, self.client_of(follower, 2).await?];
+        writer.ask(&format!("SET {state} first")).await?;
+        self.strike(Action::Freeze, follower).await;
+        let given_up = [format!("SET {state} old"), format!("LPOP {jobs}")];
+        for (mut leaver, command) in leavers.into_iter().zip(given_up) {
+            leaver.patience = chance::millis(1..100);
+            let _ = leaver.ask(&command).await;
+        }
+        let began = now();
+        // A new table waits for the declarations of the peers.
+        let creates = percent(30);
+        if creates {
+            writer.ask(&format!("TOMBOLO CREATE beside{}", chance::any())).await?;
+        }
+        let set = writer.ask(&format!("SET {state} new")).await;
+        let plan = &self.cluster.plan;
+        let ways = WAYS * (1 + u32::from(creates));
+        if set.is_err() || now() - began > seconds(1) + ways * plan.delay.max(plan.tick) {
+            let text = format!("{} answers {set:?} after {:?}", other.name(), now() - began);
+            fail(Promise::Pauses, text);
+        }
+        writer.ask(&format!("RPUSH {jobs} job")).await?;
+        sleep(chance::millis(0..one_of([500, 10_000]))).await;
+        let get = format!("GET {state}");
+        let read = spawn_local(async move { reader.ask(&get).await });
+        self.mend_all().await;
+        match read.await.expect("a panic ends the run") {
+            Ok(shown) if text(&shown) == "new" => {}
+            // The node may have disconnected its clients, so that they ask a Sentinel again.
+            Err(miss) if self.cluster.plan.has_sentinels && miss.text() == "no reply" => {}
+            shown => fail(Promise::Pauses, format!("{} wakes with {shown:?}", follower.name())),
+        }
+        let mut client = self.client_of(other, 2).await?;
+        let value = client.ask(&format!("GET {state}")).await?;
+        let waiting = number(&client.ask(&format!("LLEN {jobs}")).await?);
+        if text(&value) != "new" || waiting != 1 {
+            let text = format!("{} has left {value:?}, and {waiting} jobs", follower.name());
+            fail(Promise::Pauses, text);
+        }
+        Ok(())
+    }
+
+    /// Lets all clocks jump and come back. An absolute expiry must be right from that moment on.
+    pub(super) async fn turn_clocks_and_back(&mut self) -> bool {
+        self.calm_down().await;
+        let node = self.cluster.any_member();
+        let Ok(mut client) = self.client_of(node, 1).await else { return false };
+        self.strike(Action::ClockJumpAll, node).await;
+        sleep(chance::millis(0..one_of([2_000, 15_000]))).await;
+        self.mend_each().await;
+        sleep(Duration::from_millis(one_of([0, 0, 300, 1_000]))).await;
+        let Ok(complaint) = check_absolute_expiry(&mut client).await else { return false };
+        if let Some(text) = complaint.filter(|_| self.cluster.keeps_strict_time()) {
+            fail(Promise::OneHolder, text);
+        }
+        true
+    }
+}
