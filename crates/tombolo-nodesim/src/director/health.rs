@@ -78,7 +78,8 @@ fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
     let fits =
         |spare: &usize| zones.iter().map(|it| size(it).min(*spare)).sum::<usize>() > 2 * spare;
     let best = (1..=3).rev().find(fits).unwrap_or((nodes - 1) / 2);
-    voters.iter().all(|(_, is_up)| *is_up)
+    // A machine that is gone for good counts as up until its links end.
+    voters.iter().all(|(name, is_up)| *is_up && members.iter().any(|it| it.name() == name))
         && voters.len() >= nodes.min(2)
         && (voters.len() - 1) / 2 == best
         && (zones.len() < 3 || zones.iter().all(is_spare))

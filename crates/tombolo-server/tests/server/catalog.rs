@@ -94,6 +94,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     fleet["n1"].connect().ask("tombolo create db7 consistency ordered", "+OK|");
     fleet["n1"].connect().ask("select 2", "+OK|");
     fleet.stop("n2 n3");
+    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
     fleet.wipe("n3");
     fleet.start("n3");
     fleet.database("n3", 2).refused("select 7", &["TRYAGAIN"]);

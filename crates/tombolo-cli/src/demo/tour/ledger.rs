@@ -18,7 +18,8 @@ pub(super) fn run(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("alarm on every node", |views| undecided(views).all(|count| count == 1))?;
     tour.wait_until("entry of what the newest value replaced", |views| {
         let noted = |view| table(view, BY_TIME.table).is_some_and(|it| it.ledger.noted > 0);
-        views.iter().all(noted)
+        // A node that syncs after the merge never meets the value that lost.
+        views.iter().any(noted)
     })?;
     let view: ConflictsView = tour.api(0).get("conflicts")?;
     let text = render(&view, std::time::SystemTime::now(), "", wants_colours());
