@@ -33,6 +33,7 @@ class Run:
         self.nemesis = Nemesis(self.cluster, self.history, random.Random(options.seed))
         self.workloads = [Queue()] if options.jobs else [kind() for kind in WORKLOADS]
         self.has_ended = threading.Event()
+        self.churn = Churn(self.cluster.ports, random.Random(options.seed), self.has_ended)
         self.violations = []
 
     def client(self, node):
@@ -53,11 +54,10 @@ class Run:
             self.violations.append(f"a client of n{node + 1} cannot go on: {error!r}")
         client.close()
 
-    def change_tables(self):
-        churn = Churn(self.cluster.ports, random.Random(self.options.seed), self.has_ended)
-        self.violations.extend(churn.run())
-        if not churn.lives:
-            self.violations.append("the run proves nothing: no table was created and dropped")
+    def vacuous(self):
+        yield from verdict.vacuous(self.workloads, self.history)
+        if self.cluster.is_strict and not self.churn.lives:
+            yield "the run proves nothing: no table was created and dropped"
 
     def record(self, inject):
         self.cluster.start_all()
@@ -65,12 +65,12 @@ class Run:
         clients = [spawn(self.work, node, workload, seed)
                    for node in self.cluster.all for seed, workload in enumerate(tasks)]
         if self.cluster.is_strict:
-            clients.append(spawn(self.change_tables))
+            clients.append(spawn(lambda: self.violations.extend(list(self.churn.run()))))
         self.nemesis.wait_for_writes(all, "on every node at the start")
         inject(self)
         # A busy machine gets more time for enough requests.
         limit = time.monotonic() + 60
-        while any(verdict.vacuous(self.workloads, self.history)) and time.monotonic() < limit:
+        while any(self.vacuous()) and time.monotonic() < limit:
             time.sleep(0.2)
         self.has_ended.set()
         for client in clients:
@@ -94,7 +94,7 @@ class Run:
                 self.has_ended.set()
                 self.cluster.end(self.cluster.all)
             self.violations += promise(self.workloads, self.history)
-            self.violations += verdict.vacuous(self.workloads, self.history)
+            self.violations += self.vacuous()
         except SystemExit as stop:
             self.violations.append(str(stop))
         self.violations += self.cluster.violations
