@@ -11,7 +11,7 @@ use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Node};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
-use crate::declare::declare;
+use crate::declare::{PATIENCE, declare};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
@@ -52,16 +52,20 @@ pub(crate) async fn open(
     }
 }
 
+/// Returns the numbers that the table of numbers has for a table.
+pub(crate) fn recorded_numbers(node: &Node, name: &str) -> Vec<u8> {
+    (0..DATABASES).filter(|number| recorded(node, *number).as_deref() == Some(name)).collect()
+}
+
 /// Releases the database numbers of a dropped table, so that other tables can get them.
-pub(crate) fn release_numbers(node: &Node, name: &str) {
+pub(crate) async fn release_numbers(node: &Node, name: &str) {
     let Some(numbers) = node.raw_table(NUMBERS) else { return };
-    for database in 0..DATABASES {
-        let key = database.to_string();
-        if numbers.get(key.as_bytes()).is_some_and(|given| *given == *name.as_bytes())
-            && let Err(error) = numbers.remove(key.as_bytes())
-        {
+    for database in recorded_numbers(node, name) {
+        if let Err(error) = numbers.remove(database.to_string().as_bytes()) {
             tracing::warn!(database, name, "the number stays with the dropped table: {error}");
         }
+        // The drop outlasts a crash, and so must this. The status tells of a disk that fails.
+        let _ = tokio::time::timeout(PATIENCE, node.admin().save(NUMBERS)).await;
     }
 }
 

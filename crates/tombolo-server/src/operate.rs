@@ -205,9 +205,15 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> 
         let text = format!("the table {name} belongs to the server, which needs it");
         return Err(OperationError::Conflict(text));
     }
-    node.admin().drop_table(table(node, name)?.name()).await?;
+    let numbers = databases::recorded_numbers(node, name);
+    match table(node, name) {
+        Ok(table) => node.admin().drop_table(table.name()).await?,
+        Err(missing) if numbers.is_empty() => return Err(missing),
+        // A crash in the middle of a drop has left the numbers, unless this node is behind.
+        Err(_) => numbers.into_iter().try_for_each(|number| check_not_strict(node, number))?,
+    }
     // Release the database numbers last, so that a table keeps them if the drop is refused.
-    databases::release_numbers(node, name);
+    databases::release_numbers(node, name).await;
     Ok(())
 }
 

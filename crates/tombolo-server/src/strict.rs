@@ -118,20 +118,33 @@ pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), Oper
     )))
 }
 
+/// Returns the strict tables that have a number by a restore or from level 15, which the log lacks.
+pub(crate) fn unlogged(node: &Node) -> Vec<(u8, RawTable)> {
+    let all = (0..DATABASES).filter(|_| is_for_the_log(node, Consistency::Strict));
+    let free = all.filter(|number| node.admin().strict_table_of(*number).is_none());
+    let tables = free.filter_map(|it| Some((it, node.raw_table(&table_name(node, it))?)));
+    tables.filter(|(_, table)| table.is_strict()).collect()
+}
+
+/// Returns the records of numbers that the log gives to other tables, with the names that they
+/// have.
+pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
+    (0..DATABASES).filter_map(|number| {
+        let logged = node.admin().strict_table_of(number)?;
+        Some((number, recorded(node, number).filter(|name| *name != logged)?))
+    })
+}
+
 /// Logs the numbers that strict tables have, and removes the records that the log overrules.
 pub(crate) async fn reconcile(node: &Node) {
-    let admin = node.admin();
     // Any node could do it, and one is enough.
     let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());
-    for number in (0..DATABASES).filter(|_| is_for_the_log(node, Consistency::Strict)) {
-        let name = table_name(node, number);
-        let Some(table) = node.raw_table(&name).filter(|table| table.is_strict()) else { continue };
+    for (number, table) in unlogged(node).into_iter().filter(|_| leads()) {
         // After an error the next call tries again.
-        if admin.strict_table_of(number).is_none() && leads() {
-            let _ = log_number(node, &table, number).await;
-        } else if recorded(node, number).is_some_and(|other| other != name) && leads() {
-            let _ = node.raw_table(NUMBERS).map(|it| it.remove(number.to_string().as_bytes()));
-        }
+        let _ = log_number(node, &table, number).await;
+    }
+    for (number, _) in overruled(node).filter(|_| leads()) {
+        let _ = node.raw_table(NUMBERS).map(|it| it.remove(number.to_string().as_bytes()));
     }
 }
 

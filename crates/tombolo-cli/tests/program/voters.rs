@@ -297,3 +297,51 @@ fn a_restore_takes_no_number_from_a_strict_table_and_gives_a_new_cluster_its_num
         assert!(node.status().unwrap().tables.iter().all(|table| table.name != "db7"));
     }
 }
+
+fn create(node: &Node, name: &str) {
+    served(node, &["TOMBOLO", "CREATE", name, "CONSISTENCY", "strict", "INDEX", "7"]);
+}
+
+#[test]
+fn a_drop_frees_a_number_through_a_crash_and_a_restore_says_that_it_is_taken() {
+    let machines = Machines::new();
+    let backup = machines.folder.path().join("backup").display().to_string();
+    let mut node = machines.start_with(0, &[]);
+    create(&node, "locks");
+    assert_eq!(operate(&node, &["backup", &backup]).0, 0);
+    node.process.signal(Signal::TERM);
+    node.process.wait();
+    let node = machines.start_with(0, &[]);
+    served(&node, &["TOMBOLO", "DROP", "locks"]);
+    drop(node);
+    let node = machines.start_with(0, &[]);
+    create(&node, "jobs");
+    let (code, said) = operate(&node, &["restore", &backup]);
+    assert!(code == 1 && said.contains("database 7 is the strict table jobs"), "{said}");
+}
+
+#[test]
+fn a_restore_takes_no_number_that_the_log_still_lacks_after_an_upgrade() {
+    let machines = Machines::new();
+    let backup = machines.folder.path().join("backup").display().to_string();
+    let join = [0, 1, 2].map(|at| format!("127.0.0.1:{}", machines.ports[at] + 2)).join(",");
+    let nodes = [0, 1, 2].map(|at| {
+        let disk = machines.disk(at);
+        fs::create_dir(&disk).unwrap();
+        fs::write(disk.join("level"), "15\n").unwrap();
+        let flags = ["--data-dir", disk.to_str().unwrap(), "--join", &join];
+        Node::start_on(machines.ports[at], &format!("n{}", at + 1), &flags)
+    });
+    wait_until_whole(&nodes);
+    assert_eq!(operate(&nodes[0], &["backup", &backup]).0, 0);
+    create(&nodes[0], "locks");
+    let [one, two, three] = nodes;
+    wait_for_voters(&[&one, &two], "n1 n2 n3");
+    drop(three);
+    assert_eq!(operate(&one, &["upgrade", "finish"]).0, 0);
+    wait_until("the restore is refused", || {
+        let (code, said) = operate(&one, &["restore", &backup, "--exact"]);
+        assert_eq!(code, 1, "{said}");
+        said.contains("n3 is away")
+    });
+}

@@ -1,5 +1,6 @@
 //! Backup and restore as streams: neither side holds the whole file in memory.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -9,6 +10,7 @@ use axum::body::HttpBody;
 use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use tombolo::Node;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
 use tombolo_platform::task;
 use tombolo_redis::DATABASES;
@@ -19,8 +21,9 @@ use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, TableQuery};
-use crate::databases::{NUMBERS, SETTINGS, USERS, usual_number};
-use crate::{operate, strict};
+use crate::databases::{NUMBERS, SETTINGS, USERS, table_name, usual_number};
+use crate::operate::{self, OperationError};
+use crate::strict;
 
 /// Streams a backup of all tables, or of one.
 pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
@@ -71,7 +74,7 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     let _place = state.restores.take()?;
     // A restore may create numbered databases, and give numbers.
     if table.as_ref().is_none_or(|it| it == NUMBERS || usual_number(it).is_some_and(|it| it > 0)) {
-        (1..DATABASES).try_for_each(|number| operate::check_not_strict(&state.node, number))?;
+        protect_strict_numbers(&state.node).await?;
     }
     // The settings go with the declarations of the tables, which a restore does not change.
     let mut spared = vec![SETTINGS.to_owned()];
@@ -88,6 +91,8 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
     let mut body = request.into_body();
+    // Gathered as they come, because the leader soon removes such records.
+    let mut overruled = BTreeMap::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
         let frame = frame.map_err(|error| bad(format!("the backup did not arrive: {error}")))?;
         advance();
@@ -100,24 +105,51 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         // A restore goes on if it has itself replaced its user.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
         share.hold(restore.held());
+        overruled.extend(strict::overruled(&state.node).filter(|_| !dry_run));
     }
     if !is_replaced {
         caller.follow_user()?;
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
-    let gives_numbers = tables.iter().any(|it| it.name == NUMBERS && it.added + it.changed > 0);
-    if dry_run
-        && gives_numbers
-        && let Some(away) = state.node.status().unavailable.pop()
-    {
-        let error = format!(
-            "the backup gives database numbers to tables, but {away} is away, and would give its \
-             clients other tables; start it, or run `tombolo forget {away}`"
-        );
-        return Err(ApiError::new(StatusCode::CONFLICT, error));
+    let numbers = tables.iter().find(|it| it.name == NUMBERS);
+    if numbers.is_some_and(|it| it.added + it.changed > 0) {
+        check_numbers(&state.node, dry_run, overruled)?;
     }
     Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept }))
+}
+
+/// Makes sure that a restore cannot take a number from a strict table: the log must have them all.
+async fn protect_strict_numbers(node: &Node) -> Result<(), OperationError> {
+    (1..DATABASES).try_for_each(|number| operate::check_not_strict(node, number))?;
+    for (number, table) in strict::unlogged(node) {
+        strict::log_number(node, &table, number).await?;
+    }
+    Ok(())
+}
+
+/// Fails if a backup cannot give its database numbers. `overruled` has those that the log has
+/// given to other tables.
+fn check_numbers(
+    node: &Node,
+    dry_run: bool,
+    mut overruled: BTreeMap<u8, String>,
+) -> Result<(), ApiError> {
+    let error = if let Some((number, saved)) = overruled.pop_first() {
+        let owner = table_name(node, number);
+        format!(
+            "the keys are restored, but database {number} is the strict table {owner}, and not \
+             {saved} as in the backup; to change that, run `tombolo drop {owner}` and restore again"
+        )
+    } else if let Some(away) = node.status().unavailable.pop().filter(|_| dry_run) {
+        format!(
+            "the backup gives database numbers to tables, but {away} is away, and would give its \
+             clients other tables; start it, or run `tombolo forget {away}`"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(StatusCode::CONFLICT, error))
 }
 
 /// Returns a function that keeps the request's connection alive, because its transfer advances.
