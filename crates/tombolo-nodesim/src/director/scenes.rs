@@ -89,19 +89,42 @@ impl Director {
         Ok(())
     }
 
-    /// Lets all clocks jump and come back. An absolute expiry must be right from that moment on.
+    /// Lets all clocks jump and come back, perhaps while no node runs. A lease from the meantime
+    /// must last, and an absolute expiry must be right from the first moment on.
     pub(super) async fn turn_clocks_and_back(&mut self) -> bool {
         self.calm_down().await;
         let node = self.cluster.any_member();
-        let Ok(mut client) = self.client_of(node, 1).await else { return false };
+        let is_judged = self.cluster.keeps_strict_time();
         self.strike(Action::ClockJumpAll, node).await;
         sleep(chance::millis(0..one_of([2_000, 15_000]))).await;
+        let lease = async { self.client_of(node, 1).await?.ask("SET held 1 EX 50").await };
+        let is_held = lease.await.is_ok();
+        let held = now();
+        if percent(40) {
+            self.strike(one_of([Action::KillAll, Action::StopAll]), node).await;
+            // The clocks are mended first.
+            self.faults.reverse();
+        }
         self.mend_each().await;
         sleep(Duration::from_millis(one_of([0, 0, 300, 1_000]))).await;
-        let Ok(complaint) = check_absolute_expiry(&mut client).await else { return false };
-        if let Some(text) = complaint.filter(|_| self.cluster.keeps_strict_time()) {
-            fail(Promise::OneHolder, text);
+        while now() < held + seconds(40) {
+            match self.complaint_about_time(node, is_held).await {
+                Ok(Some(text)) if is_judged => fail(Promise::OneHolder, text),
+                Ok(_) => return true,
+                Err(_) => sleep(Duration::from_millis(20)).await,
+            }
         }
-        true
+        false
+    }
+
+    async fn complaint_about_time(
+        &self,
+        node: &'static Node,
+        is_held: bool,
+    ) -> Outcome<Option<String>> {
+        let mut client = self.client_of(node, 1).await?;
+        let absolute = check_absolute_expiry(&mut client).await?;
+        let is_lost = is_held && number(&client.ask("EXISTS held").await?) == 0;
+        Ok(absolute.or(is_lost.then(|| format!("{} has ended a lease early", node.name()))))
     }
 }

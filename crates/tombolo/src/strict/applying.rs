@@ -130,7 +130,7 @@ impl Strict {
         }
         if stage == Stage::Current {
             // The cluster time of a process jumps when it first compares its clock.
-            self.timeline.lock().reset(clocks(), self.offset());
+            self.timeline.lock().resume(clocks(), self.offset());
         }
         let mut told = None;
         self.shown.send_modify(|shown| {

@@ -207,7 +207,7 @@ impl Backend for Strict {
         }
         // A lease that began at a wrong time would end at one.
         let time = self.time().time;
-        if !self.timeline.lock().allows(time) || self.doubts_offset() {
+        if !self.is_current() || !self.timeline.lock().allows(time) || self.doubts_offset() {
             tokio::time::sleep(LOOK / 50).await;
             return false;
         }

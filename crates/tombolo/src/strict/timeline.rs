@@ -55,8 +55,8 @@ pub(super) struct Timeline {
     earliest: Option<i64>,
     /// The steady time since which all words of the voters have refuted this node's time.
     refuted: Option<i64>,
-    /// The steady time since which this machine's clock has shown the time, despite an offset.
-    returned: Option<i64>,
+    /// The steady time since which this machine's clock has not fitted a large logged offset.
+    moved: Option<i64>,
 }
 
 impl Timeline {
@@ -83,8 +83,17 @@ impl Timeline {
         Told { time, offset: time - now.cluster }
     }
 
-    /// Goes by the logged offset, whatever the clocks have done.
-    pub(super) fn reset(&mut self, now: Clocks, offset: i64) {
+    /// Takes up the time when the node has caught up with the log. The clocks may have come back
+    /// while no node ran. So a positive offset counts only if the latest entry shows that they have
+    /// not: a lock may end late, but not early.
+    pub(super) fn resume(&mut self, now: Clocks, offset: i64) {
+        let may_be_back = now.cluster + self.tolerance >= self.floor;
+        self.reset(now, if may_be_back { offset.min(0) } else { offset });
+        self.moved = None;
+    }
+
+    /// Goes by an offset, whatever the clocks have done.
+    fn reset(&mut self, now: Clocks, offset: i64) {
         self.ahead = now.cluster + offset - now.steady;
     }
 
@@ -107,14 +116,14 @@ impl Timeline {
         time <= self.limit() && self.earliest.is_none_or(|it| it <= time + self.tolerance + DELAY)
     }
 
-    /// Returns true for a moment after this machine's clock has come back from the jump that the
-    /// logged offset stands for. The clocks of the clients may be back too, and the offset would
+    /// Returns true for a moment after this machine's clock has left the jump that the logged
+    /// offset stands for. All clocks may be back, and the offset would
     /// then falsify their absolute expiries.
     pub(super) fn doubts(&mut self, offset: i64, steady: i64, wall: impl Fn() -> i64) -> bool {
         let is_large = offset.abs() > 2 * self.tolerance;
-        let is_back = is_large && (wall() - steady - self.ahead).abs() <= self.tolerance;
-        self.returned = is_back.then(|| self.returned.unwrap_or(steady));
-        self.returned.is_some_and(|since| steady - since < RETURN)
+        let has_moved = is_large && (wall() + offset - steady - self.ahead).abs() > self.tolerance;
+        self.moved = has_moved.then(|| self.moved.unwrap_or(steady));
+        self.moved.is_some_and(|since| steady - since < RETURN)
     }
 
     /// Takes in the time of another node.
@@ -237,6 +246,18 @@ mod tests {
         assert!(!doubts(0, DAY));
         assert!(doubts(100, 0) && doubts(RETURN, 0));
         assert!(!doubts(100 + RETURN, 0) && !doubts(ASTRAY, 0));
+    }
+
+    #[test]
+    fn a_new_process_skips_no_time_and_doubts_the_offset_if_the_clocks_are_back() {
+        for (offset, jump) in [(DAY, 0), (DAY, -DAY), (-DAY, 0), (-DAY, DAY)] {
+            let mut node = Timeline::new(0);
+            node.note_entry(START);
+            node.resume(clocks(5_000, jump), offset);
+            let time = node.read(clocks(5_000, jump), offset).time;
+            assert!((START..=START + 5_000).contains(&time), "{offset}, {jump}");
+            assert_eq!(node.doubts(offset, START + 5_000, || START + 5_000 + jump), jump == 0);
+        }
     }
 
     #[test]

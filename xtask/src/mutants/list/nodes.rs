@@ -270,6 +270,12 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "false",
     },
     Planted {
+        name: "a new process adds the offset to clocks that are back",
+        file: "tombolo/src/strict/timeline.rs",
+        right: "now.cluster + self.tolerance >= self.floor",
+        wrong: "false",
+    },
+    Planted {
         name: "writers wait for a silent follower",
         file: "tombolo/src/mesh/silence.rs",
         right: "probed > heard",
