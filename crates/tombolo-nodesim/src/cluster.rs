@@ -59,6 +59,8 @@ pub struct Node {
     pub held_down: Cell<usize>,
     /// The time of the latest start.
     pub started: Cell<Duration>,
+    /// The latest time at which a disk that failed at random was repaired.
+    pub repaired: Cell<Option<Duration>>,
     /// The disk must have all that these processes had shown by then.
     pub saved: &'static Mutex<Vec<Holder>>,
 }
@@ -146,6 +148,7 @@ impl Cluster {
             is_member: Cell::new(true),
             held_down: Cell::new(0),
             started: Cell::default(),
+            repaired: Cell::default(),
             saved: Box::leak(Box::default()),
         }));
         self.nodes.borrow_mut().push(node);

@@ -28,6 +28,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (57_368_874_185_756, "a key expires while a script runs, and makes room for its commit"),
         (97_477_519_443_796, "a node that began alone frees an expiry, and then meets the others"),
         (116_390_280_989_362, "a node that is catching up creates a group, and deletes its stream"),
+        (2_326_631_114_338, "such a node renames the stream, and another copies it"),
         (188_264_575_306_019, "a table begins to hide, and two values go with their owners"),
         (155_349_627_487_071, "a drop that only its own disk knows of survives a crash"),
         (155_349_627_484_989, "a peer opens a table after the link came up, answers, and drops it"),

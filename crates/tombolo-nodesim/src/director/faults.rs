@@ -149,6 +149,9 @@ impl Director {
                 process.thaw();
             }
             Fault::Disk(node) => {
+                if node.machine.disk.health() == Health::Failing {
+                    node.repaired.set(Some(now()));
+                }
                 *node.machine.disk.health.lock() = Health::Sound;
                 tell_of(&[node], "the disk is repaired");
             }

@@ -15,8 +15,11 @@ use tombolo_cli::client::Reply;
 use tombolo_world::disk::Health;
 use tombolo_world::{network, now};
 
-/// Time after the last fault within which the cluster must be whole. A voter may wait 60 s for its
-/// disk.
+/// Time after the repair of a disk that has failed again and again, within which its voter must
+/// try it. That is the minute of `docs/consistency.md`, and the time of the probes.
+const RETRIED_WITHIN: Duration = Duration::from_secs(75);
+
+/// Time after the last fault within which the cluster must be whole.
 const WHOLE_WITHIN: Duration = Duration::from_secs(100);
 
 /// Time for which nothing changes before a cluster with faults is judged.
@@ -83,6 +86,12 @@ fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
         && voters.len() >= nodes.min(2)
         && (voters.len() - 1) / 2 == best
         && (zones.len() < 3 || zones.iter().all(is_spare))
+}
+
+/// Returns true if a node says that it cannot use its files, and may still be waiting to try again.
+fn distrusts_its_disk(node: &Node, served: &Outcome<()>) -> bool {
+    node.repaired.get().is_some_and(|at| now() < at + RETRIED_WITHIN)
+        && served.as_ref().is_err_and(|miss| miss.text().contains("because it cannot use"))
 }
 
 fn unanswered(node: &Node) -> impl FnOnce(Miss) -> Lack {
@@ -175,9 +184,10 @@ impl Director {
             self.check_side(node).await;
         }
         // At the level before, a strict table waits for its cluster like all others.
-        let waiting = probed.iter().filter(|(node, served, _)| self.is_starting(node, served));
-        let waits =
-            |node: &Node| self.is_old && waiting.clone().any(|(it, ..)| it.name() == node.name());
+        let waiting = probed.iter().filter(|(node, served, _)| {
+            self.is_old && self.is_starting(node, served) || distrusts_its_disk(node, served)
+        });
+        let waits = |node: &Node| waiting.clone().any(|(it, ..)| it.name() == node.name());
         if probed.iter().any(|(_, served, _)| served.is_ok()) {
             see(Sight::ProbedMajority);
         } else if let Some(majority) = self.healthy_majority(waits).await {

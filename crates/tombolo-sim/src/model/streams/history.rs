@@ -129,8 +129,12 @@ impl StreamHistory {
         let copied: Vec<Entry> = copied.collect();
         // The groups of the copy are defined by later events, which must not void these.
         let end = At { event: usize::MAX, ..at };
-        let waived: Vec<_> =
+        let mut waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
+        // A delivery whose record was deleted before its group had arrived is done in the copy too.
+        let early =
+            source.delivered.iter().filter(|it| self.was_deleted_early(source, &it.1, it.0));
+        waived.extend(early.map(|it| (end, it.1.clone(), it.2..=it.2)));
         let delivered: Vec<_> =
             source.delivered.iter().map(|it| (end, it.1.clone(), it.2, it.3)).collect();
         let has_forked = !self.is_serial(from, &writing.knew, latest);
