@@ -124,7 +124,7 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
     });
     let [single, transaction, patient] = [(); 3].map(|()| Caller::served(&nodes[2]));
     nodes[2].process.signal(Signal::STOP);
-    // The reply comes once the node is skipped, so it has surely stopped by then.
+    // The reply comes once the node is skipped, so it will know that it has paused.
     assert_eq!(nodes[0].call(&["RPUSH", "others", "x"]), Reply::Integer(1));
     drop(blocked);
     drop(single.send(&["SET state old"]));

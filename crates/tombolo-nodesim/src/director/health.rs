@@ -90,7 +90,7 @@ fn are_enough(voters: &[(String, bool)], members: &[&Node]) -> bool {
 
 /// Returns true if a node says that it cannot use its files, and may still be waiting to try again.
 fn distrusts_its_disk(node: &Node, served: &Outcome<()>) -> bool {
-    node.repaired.get().is_some_and(|at| now() < at + RETRIED_WITHIN)
+    node.repaired.get().is_some_and(|at| node.started.get() <= at && now() < at + RETRIED_WITHIN)
         && served.as_ref().is_err_and(|miss| miss.text().contains("because it cannot use"))
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tombolo::Status;
 use tombolo::status::{MemberState, Verdict};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 use tombolo_cli::client::{Answer, Api, Client, Reply, request};
 
@@ -102,8 +102,15 @@ impl Process {
         std::fs::read_to_string(format!("/proc/{}/cmdline", self.child.id())).unwrap()
     }
 
+    /// Sends a signal. After `STOP` it returns only when all threads stand still.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        let pid = Pid::from_child(&self.child);
+        kill_process(pid, signal).unwrap();
+        if signal == Signal::STOP {
+            // The other threads run on until the one that gets the signal has its turn.
+            let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(pid), states).unwrap();
+        }
     }
 
     /// Waits for the end of the process.

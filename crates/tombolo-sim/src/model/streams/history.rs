@@ -132,8 +132,11 @@ impl StreamHistory {
         let mut waived: Vec<_> =
             source.waived.iter().map(|it| (end, it.1.clone(), it.2.clone())).collect();
         // A delivery whose record was deleted before its group had arrived is done in the copy too.
-        let early =
-            source.delivered.iter().filter(|it| self.was_deleted_early(source, &it.1, it.0));
+        let is_known = |deletion: At| self.knew(at, deletion) > Known::No;
+        let early = source
+            .delivered
+            .iter()
+            .filter(|it| self.was_deleted_early(source, &it.1, it.0, is_known));
         waived.extend(early.map(|it| (end, it.1.clone(), it.2..=it.2)));
         let delivered: Vec<_> =
             source.delivered.iter().map(|it| (end, it.1.clone(), it.2, it.3)).collect();
@@ -303,7 +306,7 @@ impl StreamHistory {
             let mut all = key.delivered.iter().filter(|(_, by, of, _)| by == group && of == id);
             all.any(|(at, .., made)| {
                 let is_lost = witness.has_lost && witness.knows[*made] != Known::Wholly;
-                counts(*at) && (is_lost || self.was_deleted_early(key, group, *at))
+                counts(*at) && (is_lost || self.was_deleted_early(key, group, *at, |_| true))
             })
         };
         let is_done = |id: &Id| {
@@ -325,8 +328,15 @@ impl StreamHistory {
     }
 
     /// Tests if a node that had the record of a `delivery`, and did not have its group yet, has
-    /// deleted the stream, or has created a group of that name which a client then removed.
-    fn was_deleted_early(&self, key: &Key, group: &str, delivery: At) -> bool {
+    /// deleted the stream, or has created a group of that name which a client then removed. The
+    /// deletion or the removal must be one that `counts`.
+    fn was_deleted_early(
+        &self,
+        key: &Key,
+        group: &str,
+        delivery: At,
+        counts: impl Fn(At) -> bool,
+    ) -> bool {
         let had_record =
             |at: &At| self.writings[at.by].has_holes && self.knew(*at, delivery) > Known::No;
         let all = |wanted: Event| {
@@ -334,9 +344,9 @@ impl StreamHistory {
         };
         let is_removed = |created: At| {
             let mut removals = all(Event::Delete).chain(all(Event::Destroy(group.to_string())));
-            removals.any(|at| self.knew(at, created) == Known::Wholly)
+            removals.any(|at| counts(at) && self.knew(at, created) == Known::Wholly)
         };
-        all(Event::Delete).any(|at| had_record(&at))
+        all(Event::Delete).any(|at| counts(at) && had_record(&at))
             || all(Event::Create(group.to_string())).filter(had_record).any(is_removed)
     }
 
