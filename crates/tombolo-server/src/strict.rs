@@ -135,15 +135,17 @@ pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
     })
 }
 
-/// Logs the numbers that strict tables have, and removes the records that the log overrules.
-pub(crate) async fn reconcile(node: &Node) {
+/// Logs the numbers that strict tables have, and removes the records that the log overrules. A
+/// record must be among `seen`, those of the call before, so that a restore can report it first.
+pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
     // Any node could do it, and one is enough.
     let leads = || node.status().strict.and_then(|it| it.leader).as_deref() == Some(node.name());
     for (number, table) in unlogged(node).into_iter().filter(|_| leads()) {
         // After an error the next call tries again.
         let _ = log_number(node, &table, number).await;
     }
-    for (number, _) in overruled(node).filter(|_| leads()) {
+    let before = std::mem::replace(seen, overruled(node).collect());
+    for (number, _) in seen.iter().filter(|record| before.contains(record) && leads()) {
         let _ = node.raw_table(NUMBERS).map(|it| it.remove(number.to_string().as_bytes()));
     }
 }

@@ -209,9 +209,10 @@ impl Shared {
             }
         };
         let reconciling = async {
+            let mut overruled = Vec::new();
             loop {
                 tokio::time::sleep(RECONCILE).await;
-                strict::reconcile(&self.node).await;
+                strict::reconcile(&self.node, &mut overruled).await;
             }
         };
         tokio::join!(closing, reconciling);
