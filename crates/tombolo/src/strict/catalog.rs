@@ -28,8 +28,8 @@ pub(super) struct Facts {
     pub(super) numbers: BTreeMap<u8, u64>,
     /// The numbers that are about to be given, by the tokens of their reservations.
     pub(super) reserved: BTreeMap<u64, u8>,
-    /// The seats that the nodes have or had last, with their names. The group drops
-    /// those of absent learners.
+    /// The seats that the nodes have or had last, with their names. The group drops those of absent
+    /// learners.
     pub(super) seats: BTreeMap<u64, String>,
     /// The seats of the nodes that were removed, the oldest first.
     pub(super) retired: VecDeque<u64>,

@@ -117,8 +117,8 @@ impl Timeline {
     }
 
     /// Returns true for a moment after this machine's clock has left the jump that the logged
-    /// offset stands for. All clocks may be back, and the offset would
-    /// then falsify their absolute expiries.
+    /// offset stands for. All clocks may be back, and the offset would then falsify the absolute
+    /// expiries of clients.
     pub(super) fn doubts(&mut self, offset: i64, steady: i64, wall: impl Fn() -> i64) -> bool {
         let is_large = offset.abs() > 2 * self.tolerance;
         let has_moved = is_large && (wall() + offset - steady - self.ahead).abs() > self.tolerance;
