@@ -18,8 +18,8 @@ from checker.workloads import WORKLOADS, Queue
 from nodes import wait_for
 
 # The rounds of the short run.
-SHORT = ["cut-leader", "kill-leader", "pause-leader+clocks", "stop-leader", "replace",
-         "deaf-leader", "link-leader+clock", "kill-all"]
+SHORT = ["cut-leader", "kill-leader", "pause-leader+clocks", "stop-leader", "lose-disk",
+         "replace", "deaf-leader", "link-leader+clock", "kill-all"]
 
 
 class Run:
