@@ -17,7 +17,7 @@ use tombolo::Node;
 use tombolo_platform::current;
 use tombolo_platform::net::Stream;
 use tombolo_redis::acl::User;
-use tombolo_redis::spec::READ;
+use tombolo_redis::spec::WHILE_JOINING;
 
 use super::idle::Connection;
 use super::response::ApiError;
@@ -99,10 +99,10 @@ pub(super) async fn check(
     next: Next,
 ) -> Response {
     let is_public = matches!(needs, Needs::Nothing);
-    // The one GET that needs every right is the backup.
-    let reads_records = matches!(needs, Needs::Command(spec) if spec.has(READ))
+    // The status must answer at once, also to say that the node is behind.
+    let reads_tables = matches!(needs, Needs::Command(spec) if !spec.has(WHILE_JOINING))
         || matches!(needs, Needs::Everything);
-    if reads_records || !is_public && request.method() == Method::POST {
+    if reads_tables || !is_public && request.method() == Method::POST {
         let stream = request.extensions().get::<Stream>().cloned();
         if let Err(refusal) = outlast_pause(&state.node, stream).await {
             return refusal.into_response();
