@@ -167,6 +167,40 @@ tests:
             exp_annotations:
               summary: Table carts waits to be joined
               runbook: docs/alerts.md#tombolotableapart
+  - name: TomboloMergeLacksMemory
+    interval: 1m
+    input_series:
+      - series: 'tombolo_table_missing_bytes{job="tombolo", instance="n1", table="carts"}'
+        values: '67108864x9'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TomboloMergeLacksMemory
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              job: tombolo
+              table: carts
+            exp_annotations:
+              summary: Table carts lacks 64MiB to merge
+              runbook: docs/alerts.md#tombolomergelacksmemory
+  - name: TomboloBudgetExceeded
+    interval: 1m
+    input_series:
+      - series: 'tombolo_table_given_up_total{job="tombolo", instance="n1", table="carts"}'
+        values: '0 0 5x20'
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: TomboloBudgetExceeded
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              table: carts
+            exp_annotations:
+              summary: Table carts gives up what it has kept for an absent node
+              runbook: docs/alerts.md#tombolobudgetexceeded
+      - eval_time: 20m
+        alertname: TomboloBudgetExceeded
   - name: TomboloDeclaredDifferently
     interval: 1m
     input_series:

@@ -77,6 +77,21 @@ groups:
         annotations:
           summary: "Table {{ $labels.table }} waits to be joined"
           runbook: docs/alerts.md#tombolotableapart
+      - alert: TomboloMergeLacksMemory
+        expr: max by (job, table) (tombolo_table_missing_bytes) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Table {{ $labels.table }} lacks {{ $value | humanize1024 }}B to merge"
+          runbook: docs/alerts.md#tombolomergelacksmemory
+      - alert: TomboloBudgetExceeded
+        expr: sum by (job, table) (increase(tombolo_table_given_up_total[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Table {{ $labels.table }} gives up what it has kept for an absent node"
+          runbook: docs/alerts.md#tombolobudgetexceeded
       - alert: TomboloDeclaredDifferently
         expr: max by (job, table) (tombolo_table_conflict) == 1
         for: 5m

@@ -4,7 +4,7 @@
 //! change feed.
 
 use crate::atomic::{Remembered, RequestId, TOLD_BYTES};
-use crate::clock::Dot;
+use crate::clock::{Dot, VersionVector};
 use crate::conflict::{Conflicts, Resolvable, Resolved};
 use crate::declaration::{Declaration, Epochs};
 use crate::entry::{Change, EntryRef, Mark};
@@ -13,7 +13,7 @@ use crate::feed::Feed;
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::renewals::{Overtaken, Renewals};
-use crate::replica::{Discarded, End, Replica, Sweep, Written};
+use crate::replica::{Discarded, End, Reclaimer, Replica, Sweep, Written};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -28,6 +28,19 @@ pub struct Content<S> {
     feed: Feed,
     renewals: Renewals,
     executed: Executed,
+    kept: Kept,
+}
+
+/// The syncs that are due because this replica has kept what another has reclaimed (rule 18).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Kept {
+    /// None.
+    #[default]
+    Nothing,
+    /// The peers should ask this node.
+    Offers,
+    /// This node should also ask them: an op does not tell if it has kept the record rightly.
+    OffersAndAsks,
 }
 
 impl<S: Store> Content<S> {
@@ -35,7 +48,7 @@ impl<S: Store> Content<S> {
     pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> Content<S> {
         let renewals = Renewals::default();
         let executed = Executed::default();
-        Content { replica, conflicts, feed, renewals, executed }
+        Content { replica, conflicts, feed, renewals, executed, kept: Kept::Nothing }
     }
 
     /// Read access to the replica.
@@ -151,9 +164,11 @@ impl<S: Store> Content<S> {
     /// value.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<Written<'_>> {
-        // A renewal names the newest value of the key as its original.
-        if matches!(change, Change::Renew { .. }) {
-            self.free(key);
+        match change {
+            // A renewal names the newest value of the key as its original.
+            Change::Renew { .. } => self.free(key),
+            Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
+            Change::Put { .. } | Change::Delete | Change::Retract => {}
         }
         let event = self.replica.write(now, key, change)?;
         self.follow_event(key, &event);
@@ -177,6 +192,15 @@ impl<S: Store> Content<S> {
     pub fn merge_op(&mut self, op: &OpRef<'_>) {
         // The request counts as executed even if the write is overwritten already.
         self.executed.on_op(op);
+        if let (None, Some(deadline)) = (op.entry.value, op.entry.expires)
+            && self.replica.reclaims()
+        {
+            let time = self.replica.time().max(deadline);
+            return op
+                .replaces
+                .iter()
+                .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
+        }
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
         self.follow_event(op.key, &op.entry);
@@ -193,6 +217,64 @@ impl<S: Store> Content<S> {
             Some(event) => self.follow_event(key, event),
             None => self.follow(key),
         }
+    }
+
+    /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
+    pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
+        self.prepare_reclaim(key, time);
+        let replica = &self.replica;
+        let mut keeps = None;
+        replica.store().entries(key, &mut |entry| {
+            keeps = keeps.or((entry.dot == dot).then(|| replica.keeps(key, &entry, time, by)));
+        });
+        match keeps {
+            Some(true) if matches!(by, Reclaimer::Unknown) => self.note_kept(Kept::OffersAndAsks),
+            Some(true) => self.note_kept(Kept::Offers),
+            None if replica.origins().refuses(dot) => {}
+            Some(false) | None => {
+                self.replica.reclaim(key, dot);
+                self.follow(key);
+            }
+        }
+    }
+
+    /// Does what must precede the reclaiming of `key`, whose collection has expired by `time`.
+    pub fn prepare_reclaim(&mut self, key: &[u8], time: Millis) {
+        // An event that a clear marker has deleted is dead.
+        self.free(key);
+        if let Some(lifetime) = self.replica.store().lifetime_of(key) {
+            self.note_expiry(&lifetime, time);
+        }
+    }
+
+    /// Tells the store and the watchers if the collection of the record `lifetime` has expired.
+    pub fn note_expiry(&mut self, lifetime: &[u8], time: Millis) {
+        if self.replica.store_mut().note_expiry(lifetime, time) {
+            self.feed.on_expiry(lifetime, &self.replica);
+        }
+    }
+
+    /// Takes back the reclaimed `entry` of `key`, if it is alive here. `asked` is `seen` at the
+    /// request of the sync that has brought it.
+    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>, asked: &VersionVector) {
+        // A lifetime comes before its members, so it hides none yet.
+        let is_lifetime = self.replica.store().may_hide_others(key);
+        let time = self.replica.time();
+        if is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::Asker(asked)) {
+            self.replica.restore(key, entry);
+            self.follow_event(key, &entry);
+            self.note_kept(Kept::Offers);
+        }
+    }
+
+    fn note_kept(&mut self, kept: Kept) {
+        self.kept = self.kept.max(kept);
+        self.replica.stir();
+    }
+
+    /// Returns the syncs that have become due since the last call.
+    pub fn take_kept(&mut self) -> Kept {
+        core::mem::take(&mut self.kept)
     }
 
     /// Removes the events of `key` that a clear marker deletes (rule 15).
@@ -278,7 +360,10 @@ impl<S: Store> Content<S> {
     #[inline]
     fn follow_event(&mut self, key: &[u8], event: &EntryRef<'_>) {
         self.follow(key);
-        self.renewals.on_event(key, event, &self.replica);
+        // The original of a lifetime is its birth. Its delete must spare concurrent lifetimes.
+        if event.mark.original.is_some() && !self.replica.store().may_hide_others(key) {
+            self.renewals.on_event(key, event, &self.replica);
+        }
     }
 
     /// Passes the replica's last change to the conflicts and the feed.

@@ -45,7 +45,8 @@ pub struct EntryRef<'a> {
     pub stamp: Stamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
-    /// Expiry time of the value, in cluster time (rule 9).
+    /// Expiry time of the value, in cluster time (rule 9). An op without a value that has one
+    /// reclaims what it replaces (rule 18).
     pub expires: Option<Millis>,
     /// The value; none in a tombstone.
     pub value: Option<&'a [u8]>,
@@ -165,6 +166,12 @@ pub enum Change<'a> {
     /// Deletes the key, and ranks like a renewal: below every write that replaced the value, also
     /// one that has not arrived yet (rule 7).
     Retract,
+    /// Frees a record of a collection that has expired. A node that has kept the collection alive
+    /// keeps the record, and gives it back (rule 18).
+    Reclaim {
+        /// The time at which the collection expired.
+        deadline: Millis,
+    },
 }
 
 impl<'a> Change<'a> {
@@ -172,7 +179,7 @@ impl<'a> Change<'a> {
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
             Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),
-            Change::Delete | Change::Retract => None,
+            Change::Delete | Change::Retract | Change::Reclaim { .. } => None,
         }
     }
 }

@@ -31,6 +31,7 @@ pub enum ChangeKind {
     /// or because a clear marker has deleted the value earlier (rule 15).
     Hidden,
     /// A value became visible because its owner is up, or because the owner of a sibling is down.
+    /// For the lifetime of a collection: its deadline has passed (rule 18).
     Shown,
     /// The key holds more concurrent values than before, and they differ (rule 8).
     Conflict,
@@ -139,6 +140,13 @@ impl Feed {
                 gone.kind = ChangeKind::Hidden;
             }
             self.publish(change);
+        }
+    }
+
+    /// Publishes that the collection of the record `lifetime` has expired.
+    pub fn on_expiry<S: Store>(&mut self, lifetime: &[u8], replica: &Replica<S>) {
+        if self.open.is_some() {
+            self.publish(standing(lifetime, ChangeKind::Shown, ChangeKind::Hidden, replica));
         }
     }
 

@@ -17,6 +17,7 @@
 extern crate alloc;
 
 mod atomic;
+mod budgets;
 mod clock;
 mod conflict;
 mod content;
@@ -46,6 +47,7 @@ mod table;
 mod time;
 mod word;
 
+pub use budgets::{Budget, Overruns};
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{
@@ -65,11 +67,11 @@ pub use members::{
 };
 pub use message::{
     Ask, AtomicMessage, Begin, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef,
-    Purpose, Rest, SyncBody, part_of,
+    Purpose, Rest, SyncBody, SyncEnd, part_of,
 };
 pub use node::{
     Answer, BeginRule, Effect, Event, HeldView, LinkView, Met, NewTable, Node, Notice, Settings,
-    TableView, Tables, Unready, Unshared,
+    Shortage, TableView, Tables, Unready, Unshared,
 };
 pub use roster::Roster;
 
@@ -77,11 +79,12 @@ pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use progress::Progress;
-pub use replica::{Sweep, Written};
+pub use replica::{Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Store};
 pub use sync::{
-    Aim, Answered, Checkpoint, ExclusiveWrite, Finished, Preview, SyncProgress, SyncReport,
+    Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
+    SyncReport,
 };
 pub use table::{Arrival, Installed, Limits, Replayed, Table};
 pub use time::{Millis, Stamp};

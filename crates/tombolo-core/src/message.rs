@@ -4,7 +4,7 @@
 //! the lanes. The *data* lane carries [`Message::Dropped`], [`Message::Declare`],
 //! [`Message::Join`], [`Message::Attach`], ops, [`Message::Ack`], [`Message::Sync`],
 //! [`Message::Apart`], [`Message::Atomic`] and [`Message::Released`]; the *control* lane carries
-//! what must not wait behind them: [`Message::Members`], [`Message::Report`],
+//! what must not wait behind them: [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`],
 //! [`Message::AskClock`], [`Message::Clock`] and [`Message::Swim`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
@@ -202,12 +202,39 @@ pub enum SyncBody {
     /// Rule 4c: one chunk of the entries that the asker lacks.
     Chunk(Chunk),
     /// Rule 4d: the end of the response.
-    Done {
-        /// The live dots at the capture, for the origins whose `seen` or checksum differed.
-        live: Vec<LiveSet>,
-        /// The responder's removed-ahead dots at the capture.
-        removed_ahead: Vec<Dot>,
+    Done(SyncEnd),
+    /// Rule 18: the sender holds records that another node has reclaimed. The receiver should
+    /// ask for a sync.
+    Offer,
+    /// Rule 19: the sender cannot merge the receiver's table, and holds its own apart from it. The
+    /// receiver must do the same, until the sender attaches again.
+    Full {
+        /// Bytes by which the sender's memory limit is too low, at least. With 0 it has room again,
+        /// and the table's declaration decides about the hold.
+        missing: u64,
     },
+}
+
+/// The last message of a sync response: the responder's dots at the capture.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct SyncEnd {
+    /// The live dots of the origins whose `seen` or checksum differed, or of which the asker has
+    /// reclaimed dots.
+    pub live: Vec<LiveSet>,
+    /// The dots that were removed ahead, which may be reclaimed ones.
+    pub removed_ahead: Vec<Dot>,
+    /// The reclaimed dots (rule 18).
+    pub reclaimed: Dots,
+}
+
+impl SyncEnd {
+    /// Returns true if `dot` is known to be dead at the responder, which has `seen`.
+    pub(crate) fn is_dead(&self, dot: Dot, seen: &VersionVector) -> bool {
+        let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
+        let is_gone = seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
+            || self.removed_ahead.contains(&dot);
+        is_gone && !dot.is_in(&self.reclaimed)
+    }
 }
 
 /// A message between nodes about atomic operations (rule 12).
@@ -262,6 +289,8 @@ pub struct Ask {
     pub live_beyond: Dots,
     /// The checksums of the asker's live values, by origin; an absent origin has checksum 0.
     pub sums: BTreeMap<Incarnation, u64>,
+    /// The asker's reclaimed dots, which it wants back if they were kept alive (rule 18).
+    pub reclaimed: Dots,
     /// The purpose of the response.
     pub purpose: Purpose,
 }
@@ -352,6 +381,13 @@ pub struct ChunkKey {
     pub others: Vec<Dot>,
     /// The entries that the asker lacks.
     pub entries: Vec<Entry>,
+}
+
+impl Chunk {
+    /// The number of entries of all keys.
+    pub(crate) fn entries(&self) -> u64 {
+        self.keys.iter().map(|key| key.entries.len() as u64).sum()
+    }
 }
 
 impl ChunkKey {

@@ -28,6 +28,8 @@ pub struct Renewals {
     overtaken: BTreeSet<(Box<[u8]>, Original)>,
     /// True while the table is held apart from an island.
     is_held: bool,
+    /// Number of deletes that were forgotten before they were stable.
+    given_up: u64,
 }
 
 /// One generation of remembered deletes, which is forgotten as a whole.
@@ -73,12 +75,13 @@ impl Renewals {
     /// island may be chosen, and then its values win, whatever was deleted here.
     pub fn set_held(&mut self, is_held: bool) {
         if is_held || self.is_held {
-            *self = Renewals { is_held, ..Renewals::default() };
+            *self = Renewals { is_held, given_up: self.given_up, ..Renewals::default() };
         }
     }
 
     fn remember(&mut self, value: u64, delete: Dot) {
         if self.newer.values.len() >= REMEMBERED {
+            self.given_up += self.older.values.len() as u64;
             self.older = mem::take(&mut self.newer);
         }
         self.newer.values.insert(value);
@@ -105,6 +108,11 @@ impl Renewals {
         if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
             self.older = mem::take(&mut self.newer);
         }
+    }
+
+    /// Number of deletes that were forgotten before they were stable.
+    pub fn given_up(&self) -> u64 {
+        self.given_up
     }
 
     /// Number of deletes that are remembered.
@@ -137,6 +145,7 @@ mod tests {
         }
         renewals.forget_stable(|_| 0);
         assert_eq!(renewals.len(), REMEMBERED + 1);
+        assert_eq!(renewals.given_up(), 2 * REMEMBERED as u64);
         renewals.forget_stable(|_| count - 1);
         renewals.forget_stable(|_| count - 1);
         assert_eq!(renewals.len(), 1);

@@ -1,8 +1,9 @@
 //! The store of a table's records.
 
 use crate::clock::{Dot, VersionVector};
-use crate::entry::{Entry, EntryRef};
+use crate::entry::{Entry, EntryRef, Original};
 use crate::id::Incarnation;
+use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -70,6 +71,34 @@ pub trait Store {
     /// Returns true if the record with this key may hide others from readers, as the expiry of a
     /// collection does. A sync removes such a record after all others (rule 4d).
     fn may_hide_others(&self, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// The key of the record that may hide the member with this key. `None` if it is no member.
+    fn lifetime_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+        None
+    }
+
+    /// Returns the entry that counts among those of the record `lifetime`, as its dot and original.
+    /// `None` if that has expired at `time`, or hides `member`.
+    fn lifetime_showing(
+        &self,
+        _lifetime: &[u8],
+        _member: &EntryRef<'_>,
+        _time: Millis,
+    ) -> Option<(Dot, Original)> {
+        None
+    }
+
+    /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline. The
+    /// changes of an open batch do not count yet.
+    fn hides_members(&self, _lifetime: &[u8], _time: Millis) -> bool {
+        false
+    }
+
+    /// Stops counting the collection of the record `lifetime` as a key, if it has expired at
+    /// `time`. Returns true only once for each expiry, and only if the collection had members.
+    fn note_expiry(&mut self, _lifetime: &[u8], _time: Millis) -> bool {
         false
     }
 

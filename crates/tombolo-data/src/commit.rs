@@ -4,18 +4,19 @@ use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
+use crate::lifetimes::{self, member_of};
 use crate::markers;
-use crate::records::Records;
+use crate::records::{PLACES, Records};
 use crate::room::Room;
 use crate::rules::{Order, Pressure};
 use crate::sparing;
-use crate::subject::Subject;
+use crate::subject::{Aspect, Subject};
 use crate::transaction::{Draft, Start, Transaction};
-use crate::writes::{Kind, Writes};
+use crate::writes::Writes;
 use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
-    Change, Dot, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef, Resolvable,
-    Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
+    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef,
+    Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
 };
 
 /// Maximum number of transactions that evict for one write.
@@ -161,8 +162,17 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.reserve(&draft);
         let Draft { start, mut writes, meter: _until_written, .. } = draft;
         markers::narrow(&mut writes, self.table, self.records, start.now);
-        self.repeat_lifetimes(&mut writes);
+        if writes.collections().next().is_some() {
+            lifetimes::repeat(&mut writes, self.table, self.records, self.now);
+            if !self.keyspace.is_level_15 {
+                lifetimes::date(&mut writes, self.table, self.records, start);
+            }
+        }
         let written = self.write_draft(&writes, start.now, request);
+        // Entries can return to a stream only behind a sync that has broken off.
+        if writes.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
+            self.table.note_overrun(Budget::Gaps, writes.lost_gaps);
+        }
         writes.clear();
         self.keyspace.spare = Some(writes);
         written
@@ -205,40 +215,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         });
         let last = self.write(now, in_time, count > 1, request);
         for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
-            self.keyspace.cleaner.note(&*found);
+            self.keyspace.cleaner.note(&*found, now);
         }
         Ok(last)
-    }
-
-    /// Writes the lifetime again of each collection that gains a member, if an absent member of the
-    /// cluster may have that lifetime. The other island may empty the collection and delete the
-    /// lifetime. The new member would never expire then.
-    fn repeat_lifetimes(&self, writes: &mut Writes) {
-        if writes.collections().next().is_none() || !self.table.lacks_members() {
-            return;
-        }
-        let changes = writes.iter().map(|(record, write)| (record, write.change(record, None)));
-        let grown = changes.filter_map(|(record, change)| member_of(record, change));
-        let grown: BTreeSet<&[u8]> = grown.collect();
-        let mut repeated = Vec::new();
-        for key in grown {
-            let record = PartKey::lifetime(key).to_bytes();
-            let mut newest = None;
-            self.records.read(&record, self.now, &mut |entry| {
-                newest = Some((entry.dot, entry.value.and_then(Lifetime::parse)));
-            });
-            let Some((dot, newest)) = newest.filter(|_| writes.get(&record).is_none()) else {
-                continue;
-            };
-            // Of concurrent lifetimes the greatest counts. The newest may only repeat an old one.
-            let counts = self.records.collection(key, self.now).and_then(|found| found.lifetime());
-            let is_due = counts != newest || self.table.absent_may_have(dot);
-            let due = counts.filter(|lifetime| is_due && lifetime.expires().is_some());
-            repeated.extend(due.map(|lifetime| (record, lifetime)));
-        }
-        for (record, lifetime) in repeated {
-            writes.set(&record, true, Kind::Put(None), &lifetime.to_bytes(), None);
-        }
     }
 
     /// Returns the written collections that were alive when a transaction `began`, but whose
@@ -305,7 +284,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(self.commit(transaction.finish(), Order::Table));
         }
         let changes = changes_of(strings.clone(), rules.expiry(expires, self.now));
-        Ok(self.prepare(strings).map(|()| self.write(self.now, changes, false, None)))
+        let prepared = self.prepare(strings);
+        if prepared.is_ok() && expires.is_some() {
+            self.keyspace.evictor.wake();
+        }
+        Ok(prepared.map(|()| self.write(self.now, changes, false, None)))
     }
 
     /// Makes room for strings that [`Writer::put`] is about to write.
@@ -381,12 +364,20 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             return Ok(());
         }
         let replaced = |record: &[u8]| self.table.largest_value(record);
-        let bytes = self.room().needed(changes, replaced, self.records, self.now);
-        if bytes == 0 || self.evict_for(bytes, is_spared) {
-            Ok(())
-        } else {
-            Err(Refusal::MemoryFull)
+        let bytes = self.room().needed(changes.clone(), replaced, self.records, self.now);
+        if bytes > 0 && !self.evict_for(bytes, is_spared) {
+            return Err(Refusal::MemoryFull);
         }
+        let expires = |(record, change): (&[u8], Change<'_>)| match change {
+            Change::Put { expires, .. } | Change::Renew { expires, .. } => {
+                expires.is_some() || Subject::of(record).aspect == Aspect::Lifetime
+            }
+            _ => false,
+        };
+        if changes.clone().any(expires) {
+            self.keyspace.evictor.wake();
+        }
+        Ok(())
     }
 
     /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
@@ -407,6 +398,23 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if self.may_write(Order::Table).is_ok() {
             self.evict_until(bytes, 0, &|_| false);
         }
+    }
+
+    /// Returns the bytes that the table's eviction policy can free at most.
+    pub fn evictable(&self) -> usize {
+        let policy = self.keyspace.rules.evict;
+        let has_deadlines = || !self.records.due(None, Millis(u64::MAX), 1).is_empty();
+        let has_victims =
+            !policy.only_expiring() || self.table.may_have_expiries() || has_deadlines();
+        if policy != Evict::NoEviction && has_victims { self.records.bytes() } else { 0 }
+    }
+
+    /// Evicts about `bytes` bytes for a sync (rule 19). Every node merges at its own pace, and none
+    /// may hold the leases meanwhile. So this needs no leader.
+    pub fn evict_for_sync(&mut self, bytes: usize) {
+        let is_ordered = std::mem::take(&mut self.keyspace.rules.is_ordered);
+        self.evict(bytes);
+        self.keyspace.rules.is_ordered = is_ordered;
     }
 
     /// Evicts the keys that the write to another table has displaced, if this node may write.
@@ -447,6 +455,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         // A round may find only spared keys, or keys that are gone. Several in a row end the
         // search.
         let mut fruitless = 0;
+        let mut searched = 0;
         for _ in 0..ROUNDS {
             let freed = before.saturating_sub(self.held()) + displaced;
             let missing = wanted.saturating_sub(freed).max(self.room().excess(bytes));
@@ -454,7 +463,16 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
                 has_freed = true;
                 continue;
             }
-            if missing == 0 || fruitless == 3 || !self.keyspace.evictor.may_find(self.now) {
+            // No write is refused before all keys were looked at.
+            let has_made_room = has_freed || evicted > 0 || displaced > 0;
+            let must_go_on = bytes > 0
+                && searched < PLACES
+                && !self.room().allows(bytes, has_made_room)
+                && self.pressure < Pressure::Over;
+            if missing == 0
+                || fruitless >= 3 && !must_go_on
+                || !self.keyspace.evictor.may_find(self.now)
+            {
                 break;
             }
             let mut transaction = self.begin();
@@ -466,6 +484,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             let done = self.commit_for(transaction.finish(), None);
             debug_assert!(done.is_ok(), "an eviction needs no room");
             evicted += step.keys;
+            searched += step.searched;
             displaced += step.displaced;
             fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
         }
@@ -536,12 +555,6 @@ fn changes_of<'c>(
 ) -> impl Changes<'c> {
     let put = move |value| Change::Put { value, expires, owner: None };
     strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
-}
-
-/// Returns the key of the collection to which a change adds a member or an increment.
-fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
-    let part = PartKey::parse(record).filter(|part| part.role.of().is_some())?;
-    matches!(change, Change::Put { value, .. } if !part.is_reset(value)).then_some(part.key)
 }
 
 /// Returns the part of a request that travels with its op. A small answer travels too, so that

@@ -7,19 +7,28 @@ use crate::error::TransactionError;
 use crate::records::{PLACES, Records, Sampled};
 use crate::transaction::Transaction;
 use crate::usage::Usage;
-use std::vec::IntoIter;
+use std::{ops::Range, vec::IntoIter};
 use tombolo_core::{Evict, Millis, TableId};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
 const SAMPLE: usize = 128;
 
-/// Maximum number of samples that a search takes. Eligible keys may be rare if the policy evicts
-/// only keys with an expiry.
+/// Number of samples after which a search makes do with [`FEW`] candidates. Eligible keys may be
+/// rare if the policy evicts only keys with an expiry.
 const SAMPLES: usize = 32;
 
-/// Delay after a fruitless search before the next one, in milliseconds.
+/// Number of candidates for which a search takes up to [`MOST_SAMPLES`] samples.
+const FEW: usize = 8;
+
+/// Maximum number of samples that a search takes.
+const MOST_SAMPLES: usize = 256;
+
+/// Least pause after the hand has gone round without a candidate, in milliseconds.
 const AGAIN: u64 = 10;
+
+/// Number of keys for which that pause lasts a millisecond. The round takes a 20th of that.
+const KEYS_OF_PAUSE: u64 = 1_000;
 
 /// Shortest time in which LFU halves the uses of a key, in milliseconds.
 const HALF_LIFE: u64 = 60_000;
@@ -91,8 +100,10 @@ pub(crate) struct Evictor {
     halves: bool,
     /// Beginning of the last such round, or of the first round.
     halved: Option<Millis>,
-    /// Time before which no search begins.
-    not_before: Millis,
+    /// Number of places that the hand has passed since the last candidate.
+    barren: u64,
+    /// The time in which no search begins.
+    pause: Range<Millis>,
 }
 
 /// The result of one step of evicting.
@@ -102,6 +113,8 @@ pub(crate) struct Evicted {
     pub(crate) keys: u64,
     /// Bytes of the victims in other tables.
     pub(crate) displaced: usize,
+    /// Number of places that were searched.
+    pub(crate) searched: u64,
 }
 
 impl Evictor {
@@ -120,7 +133,7 @@ impl Evictor {
         let mut may_search = true;
         for _ in 0..MOST {
             if self.chosen.len() == 0 && std::mem::take(&mut may_search) {
-                self.search(transaction, neighbours.unwrap_or(&()));
+                evicted.searched = self.search(transaction, neighbours.unwrap_or(&()));
             }
             let Some(Candidate { table, victim, .. }) = self.chosen.next() else { break };
             match table {
@@ -150,12 +163,19 @@ impl Evictor {
 
     /// Returns true if there are candidates, or a search at `now` may find some.
     pub(crate) fn may_find(&self, now: Millis) -> bool {
-        self.chosen.len() > 0 || now >= self.not_before || self.not_before.is_far_after(now)
+        self.chosen.len() > 0 || !self.pause.contains(&now)
+    }
+
+    /// Ends the pause of the searches, because a key gets an expiry.
+    pub(crate) fn wake(&mut self) {
+        self.barren = 0;
+        self.pause = Range::default();
     }
 
     /// Samples the next keys of all tables, and chooses the quarter that is best to evict. Every
     /// key is visited once in a round of the hand, so levels of different tables can be compared.
-    fn search(&mut self, transaction: &Transaction<'_>, neighbours: &dyn Neighbours) {
+    /// Returns the number of places that it has searched.
+    fn search(&mut self, transaction: &Transaction<'_>, neighbours: &dyn Neighbours) -> u64 {
         let now = transaction.start.now;
         let tables = |see: &mut SeeTable<'_>| {
             let policy = transaction.start.rules.evict;
@@ -168,8 +188,11 @@ impl Evictor {
         tables(&mut |_, _, records| keys += records.keys() as u64);
         let width = (PLACES * SAMPLE as u64 / keys.max(1)).max(1);
         let mut found = Vec::new();
-        let mut left = PLACES;
-        for _ in 0..if keys > 0 { SAMPLES } else { 0 } {
+        let mut left = if keys > 0 { PLACES } else { 0 };
+        for taken in 0..MOST_SAMPLES {
+            if left == 0 || found.len() >= if taken < SAMPLES { SAMPLE / 2 } else { FEW } {
+                break;
+            }
             let mut places = self.hand..PLACES.min(self.hand + width.min(left));
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
@@ -182,14 +205,14 @@ impl Evictor {
             });
             left -= places.end - places.start;
             self.advance(places.end, now);
-            if found.len() >= SAMPLE / 2 || left == 0 {
-                break;
-            }
         }
-        if found.is_empty() {
-            self.not_before = now.plus(AGAIN);
+        self.barren = if found.is_empty() { self.barren + PLACES - left } else { 0 };
+        if self.barren >= PLACES {
+            self.barren = 0;
+            self.pause = now..now.plus(AGAIN.max(keys / KEYS_OF_PAUSE));
         }
         self.chosen = best_quarter(found).into_iter();
+        PLACES - left
     }
 
     /// Returns the level of use that a key has after a visit.

@@ -137,7 +137,10 @@ fn tidy(
         let writer = Sum::writer(it.part.name);
         let has_ended = is_sealed(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
         // If the cluster was larger, a node that stability does not wait for may have this sum.
-        has_ended && it.sum.members() <= roster.accounted && it.entry.is_visible(now)
+        let is_accounted = it.sum.members() <= roster.accounted;
+        // The pass has not waited for a sum behind a gap. An absent node may have deleted it.
+        let is_seen = knowledge.covers(&knowledge.seen, &it.part.to_bytes());
+        has_ended && is_accounted && is_seen && it.entry.is_visible(now)
     };
     let ended: Vec<&Found<'_>> = sums.iter().filter(is_final).collect();
     let has_several = ended.len() > 1;
@@ -150,13 +153,11 @@ fn tidy(
     for it in ended.iter().filter(is_open) {
         rewrite(transaction, it, it.sum.sealed(roster.members))?;
     }
-    let are_in = |vector| ended.iter().all(|it| knowledge.covers(vector, &it.part.to_bytes()));
     if !has_several || ended.iter().any(|it| is_open(&it)) {
         return Ok(has_several);
     }
-    if !are_in(&knowledge.stable) {
-        // A write behind a gap that nobody can fill never becomes stable.
-        return Ok(are_in(&knowledge.seen));
+    if !ended.iter().all(|it| knowledge.is_stable(&it.part.to_bytes())) {
+        return Ok(true);
     }
     fold(transaction, &sums, &ended).map(|()| false)
 }

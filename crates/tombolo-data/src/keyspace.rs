@@ -12,6 +12,7 @@ use tombolo_core::{Millis, TableId};
 /// table's lock, and none of it is replicated.
 pub struct Keyspace {
     pub(crate) rules: Rules,
+    pub(crate) is_level_15: bool,
     /// The last number that this process has used for a sum or a place.
     pub(crate) unique: u64,
     /// In a strict table, the time of the last entry.
@@ -30,10 +31,18 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
+    /// Sets the level of the protocol that the table's writes must keep to. A new keyspace has the
+    /// highest.
+    #[inline]
+    pub fn set_level(&mut self, level: u16) {
+        self.is_level_15 = level == 15;
+    }
+
     /// Creates the state of an empty table.
     pub fn new(rules: Rules) -> Keyspace {
         Keyspace {
             rules,
+            is_level_15: false,
             unique: 0,
             time: Millis(0),
             transactions: 0,

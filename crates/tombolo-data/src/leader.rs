@@ -3,12 +3,13 @@
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
 use crate::eviction::OVERHEAD;
+use crate::keyspace::Keyspace;
 use crate::rules::{Order, Rules};
 use crate::subject::Subject;
 use crate::transaction::Draft;
 use crate::upkeep::{Knowledge, Upkeep};
 use std::{mem, sync::Arc};
-use tombolo_core::{Done, Dot, Limits, Millis, Refused, Reply, Request, Served, Store};
+use tombolo_core::{Budget, Done, Dot, Limits, Millis, Refused, Reply, Request, Served, Store};
 
 /// Maximum number of leftovers that one transaction deletes to make room.
 const MOST_FREED: usize = 4_096;
@@ -104,16 +105,15 @@ impl<S: Store> Writer<'_, '_, S> {
             // The leader adds the step to a round: see `Writer::clean_in`.
             return Upkeep { needs_leader: true, ..Upkeep::default() };
         }
-        let limits = self.table.limits();
         let leads = self.leads();
         let cleaner = &mut self.keyspace.cleaner;
-        let needs_leader = cleaner.begin_round(self.records, self.now, limits.max_drift, leads);
+        let needs_leader = cleaner.begin_round(self.table, self.records, self.now, leads);
         if self.may_write(Order::Table).is_err() {
             self.keyspace.cleaner.give_up();
         }
         let has_more = self.keyspace.cleaner.has_work();
         if has_more {
-            self.clean(limits, &|_| false);
+            self.clean(None, &|_| false);
         }
         let folding = self.fold();
         Upkeep {
@@ -130,7 +130,8 @@ impl<S: Store> Writer<'_, '_, S> {
         }
         let leads = self.leads();
         let mut transaction = self.begin();
-        let knowledge = Knowledge::of(self.table, self.table.limits());
+        let knowledge =
+            Knowledge::of(self.table, &self.keyspace.cleaner.attendance, self.keyspace.is_level_15);
         let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
         let needs_leader = !leads && transaction.written() > 0;
         if leads && has_more.is_ok() {
@@ -141,7 +142,7 @@ impl<S: Store> Writer<'_, '_, S> {
     }
 
     /// Deletes about `bytes` bytes of leftovers without waiting for any member, but none under a
-    /// key that `is_spared`. Returns false if there are none.
+    /// key that `is_spared`. Returns false if it has found none.
     pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let usual = self.table.limits();
         // In an eventual table, members from just before the deadline may be on their way.
@@ -151,18 +152,21 @@ impl<S: Store> Writer<'_, '_, S> {
         let due = Millis(self.now.0.saturating_sub(max_drift));
         let has_dead = self.keyspace.rules.has_collections
             && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
-        if has_dead {
-            self.clean(Limits { max_drift, step, waiting_bytes: 0, ..usual }, is_spared);
-        }
-        has_dead
+        has_dead && self.clean(Some(Limits { max_drift, step, ..usual }), is_spared)
     }
 
-    /// Cleans the next keys of a round.
-    fn clean(&mut self, limits: Limits, is_spared: &dyn Fn(&[u8]) -> bool) {
+    /// Cleans the next keys of a round. With `short`, the limits of a step that makes room, nothing
+    /// waits. Returns true if it has written.
+    fn clean(&mut self, short: Option<Limits>, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let mut transaction = self.begin();
-        let knowledge = Knowledge::of(self.table, limits);
-        let losers = self.keyspace.cleaner.step(&mut transaction, &knowledge, is_spared);
-        let Ok(losers) = losers else { return };
+        let Keyspace { cleaner, is_level_15, .. } = self.keyspace;
+        let mut knowledge = Knowledge::of(self.table, &cleaner.attendance, *is_level_15);
+        knowledge.limits = short.unwrap_or(knowledge.limits);
+        knowledge.is_short = short.is_some();
+        let Ok(losers) = cleaner.step(&mut transaction, &knowledge, is_spared) else {
+            return false;
+        };
+        self.table.note_overrun(Budget::Leftovers, cleaner.take_given_up());
         let done = self.commit(transaction.finish(), Order::Table);
         debug_assert!(done.is_ok(), "upkeep needs no room, and the node may write");
         for (record, entry) in losers {
@@ -172,5 +176,6 @@ impl<S: Store> Writer<'_, '_, S> {
             }
             self.table.note_hidden(self.now, &record, entry);
         }
+        matches!(done, Ok(Some(_)))
     }
 }

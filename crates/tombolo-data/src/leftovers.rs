@@ -1,31 +1,37 @@
 //! Leftovers: the records of expired and deleted collections, which readers do not see.
 //!
-//! They are kept for writes that another island may have made meanwhile. Expired members return if
-//! that island renewed them in time. A lifetime covers the members that the island has added, and a
-//! reset cancels a part of the sum that the island has extended. So leftovers wait until they are
-//! stable, as far as they fit [`Limits::waiting_bytes`](tombolo_core::Limits::waiting_bytes). All
-//! others are deleted at once (`docs/decisions/leftovers-wait-within-a-budget.md`).
+//! Expired members are reclaimed, which loses nothing that another node has (rule 18). The other
+//! leftovers matter for writes that another island has made meanwhile. A lifetime covers the
+//! members that the island has added, and a reset cancels a part of the sum that it has extended. A
+//! member that only this island has returns if the other one renewed its collection. So these wait
+//! until they are stable. While a member is absent, those of the keys that it cannot know wait only
+//! as far as they fit [`Limits::waiting_bytes`](tombolo_core::Limits::waiting_bytes)
+//! (`docs/decisions/expiry-reclaims-and-does-not-delete.md`).
 
-use crate::encoding::{Lifetime, PartKey};
+use crate::encoding::{Lifetime, PartKey, Sum};
 use crate::error::TransactionError;
+use crate::level15;
 use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
 use std::{collections::BTreeMap, sync::Arc};
-use tombolo_core::VersionVector;
+use tombolo_core::{Incarnation, Millis, VersionVector};
 
 /// Approximate memory of a leftover in bytes, beside its key and value. Most of it is its share of
 /// the collection's index.
 const OVERHEAD: usize = 400;
 
-/// The keys whose leftovers wait to become stable. The first to come keep their places: an absent
-/// member is most likely to know these keys.
+/// The keys whose leftovers wait to become stable, and are visited in every round. The first to
+/// come keep their places. Leftovers that must wait without a place are found by the search.
 #[derive(Default)]
 pub(crate) struct Waiting {
     keys: BTreeMap<Box<[u8]>, Wait>,
     bytes: usize,
     /// The key whose leftovers did not fit, while they are deleted in several steps.
     too_large: Option<Box<[u8]>>,
+    /// Number of leftovers that were freed for lack of memory, although an absent member needs
+    /// them.
+    pub(crate) given_up: u64,
 }
 
 /// The wait of one key.
@@ -49,7 +55,7 @@ impl Waiting {
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Wait> {
         let wait = self.keys.remove(key)?;
         self.bytes -= wait.bytes;
-        debug_assert_eq!(self.keys.is_empty(), self.bytes == 0, "every wait gives its bytes back");
+        debug_assert!(!self.keys.is_empty() || self.bytes == 0, "every wait gives its bytes back");
         Some(wait)
     }
 
@@ -59,6 +65,13 @@ impl Waiting {
         mut parts: impl Iterator<Item = PartKey<'p>>,
         knowledge: &Knowledge<'_>,
     ) -> Option<usize> {
+        if knowledge.is_short {
+            return None;
+        }
+        // Without an absent member the wait is short, so the rate of writes bounds the memory.
+        if knowledge.absence.is_none() {
+            return Some(0);
+        }
         let room = knowledge.limits.waiting_bytes.saturating_sub(self.bytes);
         parts.try_fold(0, |bytes, part| {
             Some(bytes + OVERHEAD + knowledge.size(part)).filter(|bytes| *bytes <= room)
@@ -66,94 +79,131 @@ impl Waiting {
     }
 }
 
-/// Returns true if a collection has records that readers do not need.
-pub(crate) fn has_any(found: &dyn Collection) -> bool {
-    let is_spare = |lifetime: Lifetime| found.of().is_none() || lifetime.expires().is_none();
+/// Returns true if a collection may have records that readers do not need at `now`.
+pub(crate) fn has_any(found: &dyn Collection, now: Millis) -> bool {
+    // A lifetime without a deadline stays with its members: it shows that they were kept alive.
+    let is_spare = |lifetime: Lifetime| found.of().is_none() || lifetime.deadline <= now;
     found.lifetime().is_some_and(is_spare) || found.remains().next().is_some()
 }
 
-/// Confirms that a collection has expired, deletes some of its leftovers, or lets them wait.
-/// `waited` is the key's wait so far. Returns true if the key needs another visit at once.
-pub(crate) fn free(
-    transaction: &mut Transaction<'_>,
-    found: &dyn Collection,
-    knowledge: &Knowledge<'_>,
-    waited: Option<Wait>,
-    waiting: &mut Waiting,
-) -> Result<bool, TransactionError> {
-    let now = transaction.start.now;
-    let record = PartKey::lifetime(found.key());
-    let lifetime = found.lifetime();
-    if let Some(lifetime) = lifetime.filter(|lifetime| lifetime.deadline <= now) {
-        // The end is written late, so that a node with a fast clock does not decide for all.
-        let is_over = lifetime.deadline.plus(knowledge.limits.max_drift) <= now;
-        if is_over {
-            transaction.put_part(record, &lifetime.ended().to_bytes(), None)?;
-        }
-        return Ok(is_over);
-    }
-    let is_emptied = lifetime.is_some() && found.of().is_none();
-    let is_spare = is_emptied || lifetime.is_some_and(|it| it.expires().is_none());
-    let is_stable = knowledge.is_stable(&record.to_bytes());
-    // The writes that removed the members are no records, so all writes until then must be stable.
-    // A node that got the delete of the lifetime before them would show the members again.
-    let is_leaving = is_emptied || is_spare && is_stable;
-    // On a table that is catching up, `seen` may lack some of these writes.
-    let is_whole = !transaction.records.is_catching_up();
-    let bare = lifetime.filter(|_| is_whole && is_leaving && found.remains().next().is_none());
-    let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
-    let since = waited.map_or_else(|| Arc::clone(&knowledge.seen), |wait| wait.since);
-    let is_settled = is_whole && is_stable && knowledge.stable.includes(&since);
-    let may_fit = waiting.too_large.take_if(|key| **key == *found.key()).is_none();
-    let parts = found.remains().chain(is_leaving.then_some(record));
-    let bytes = if may_fit { waiting.room_for(parts, knowledge) } else { None };
-    // Members that a new collection under the same key has replaced wait for nothing.
-    let members_wait = !is_stable && lifetime.is_some_and(Lifetime::has_ended);
-    let waits = |name: &[u8], is_reset: bool| {
-        bytes.is_some() && if is_reset { !knowledge.is_stable(name) } else { members_wait }
-    };
-    let before = transaction.written();
-    let mut remains = found.remains();
-    let is_clear = delete_unless(transaction, remains.by_ref().take(knowledge.limits.step), waits)?;
-    let has_more = remains.next().is_some();
-    if has_more && transaction.written() > before {
-        // A step for short memory allows no waiting. That says nothing about the key's size.
-        if bytes.is_none() && knowledge.limits.waiting_bytes > 0 {
-            waiting.too_large = Some(found.key().into());
-        }
-        return Ok(true);
-    }
-    // The lifetime hides the remains, so it never goes before them. One that has members overrules
-    // earlier expiries, and grows only with the live data, so it stays at least until it is stable.
-    let is_alone = is_clear && !has_more;
-    let alone = || waiting.room_for(is_leaving.then_some(record).into_iter(), knowledge);
-    let bytes = if is_alone { alone() } else { bytes };
-    if is_alone && is_leaving && (is_settled || bytes.is_none()) {
-        transaction.delete_part(record)?;
-    } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
-        waiting.bytes += bytes;
-        waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
-    }
-    Ok(false)
+/// One step of freeing the leftovers of a key.
+pub(crate) struct Visit<'v, 't, 'k> {
+    pub(crate) transaction: &'v mut Transaction<'t>,
+    pub(crate) found: &'v dyn Collection,
+    pub(crate) knowledge: &'v Knowledge<'k>,
+    pub(crate) waiting: &'v mut Waiting,
 }
 
-/// Deletes each of `parts`, unless it `waits`. That gets the name of the record, and true for a
-/// reset. Returns true if none is left.
-fn delete_unless<'p>(
-    transaction: &mut Transaction<'_>,
-    parts: impl Iterator<Item = PartKey<'p>>,
-    waits: impl Fn(&[u8], bool) -> bool,
-) -> Result<bool, TransactionError> {
-    let mut is_clear = true;
-    for part in parts {
-        let name = part.to_bytes();
-        let is_reset = transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
-        // No delete reaches a field whose own expiry has passed. The core removes it.
-        if is_reset.is_none_or(|is_reset| waits(&name, is_reset)) {
-            is_clear = false;
-        } else {
-            transaction.delete_part(part)?;
+impl Visit<'_, '_, '_> {
+    /// Frees some of the leftovers, or lets them wait. `waited` is the key's wait so far. Returns
+    /// true if the key needs another visit at once.
+    pub(crate) fn free(&mut self, waited: Option<Wait>) -> Result<bool, TransactionError> {
+        let Visit { found, knowledge, .. } = *self;
+        let now = self.transaction.start.now;
+        let lifetime = found.lifetime();
+        let deadline = lifetime.map(|it| it.deadline).filter(|at| *at <= now);
+        // Nothing is freed at once, so that a node with a fast clock does not decide for all.
+        if deadline.is_some_and(|at| now < at.plus(knowledge.limits.max_drift)) {
+            return Ok(false);
         }
+        if deadline.is_some() && knowledge.is_level_15 {
+            return level15::confirm_end(self.transaction, found).map(|()| true);
+        }
+        let record = PartKey::lifetime(found.key());
+        let is_leaving = lifetime.is_some() && found.of().is_none() || deadline.is_some();
+        let may_fit = self.waiting.too_large.take_if(|key| **key == *found.key()).is_none();
+        let parts = found.remains().chain(is_leaving.then_some(record));
+        let bytes = if may_fit { self.waiting.room_for(parts, knowledge) } else { None };
+        let before = self.transaction.written();
+        let is_clear = self.free_remains(bytes.is_some())?;
+        // The lifetime hides the remains, so it goes in a later transaction.
+        if self.transaction.written() > before {
+            // A step for short memory allows no waiting. That says nothing about the key's size.
+            if bytes.is_none()
+                && !knowledge.is_short
+                && found.remains().nth(knowledge.limits.step).is_some()
+            {
+                self.waiting.too_large = Some(found.key().into());
+            }
+            return Ok(true);
+        }
+        // On a table that is catching up, `seen` may lack the writes that removed the members.
+        let is_whole = !self.transaction.records.is_catching_up();
+        let bare = lifetime.filter(|_| is_whole && is_leaving && is_clear);
+        let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
+        // These writes are no records, so all writes until then must be stable.
+        let since = waited.map_or_else(|| Arc::clone(&knowledge.seen), |wait| wait.since);
+        let name = record.to_bytes();
+        let is_stable = knowledge.is_stable(&name);
+        let is_settled = is_whole && is_stable && knowledge.stable.includes(&since);
+        // An expiry that every member has takes effect there by itself.
+        let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
+        let may_go = is_clear
+            && is_leaving
+            && (deadline.is_some() || is_whole && !knowledge.may_await_members(&name));
+        if may_go && (is_settled || !self.waits(is_needed, bytes.is_some())) {
+            // A lifetime that has lost must not outlast the winner on another node.
+            let expired = deadline.filter(|_| !knowledge.has_siblings(&name));
+            self.transaction.free_part(record, expired)?;
+        } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
+            self.waiting.bytes += bytes;
+            self.waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
+        }
+        Ok(false)
     }
-    Ok(is_clear)
+
+    /// Frees the first remains, except those that wait. Returns true if there were none.
+    fn free_remains(&mut self, fits: bool) -> Result<bool, TransactionError> {
+        let Visit { found, knowledge, .. } = *self;
+        let now = self.transaction.start.now;
+        let lifetime = found.lifetime().unwrap_or_default();
+        let is_end_awaited = lifetime.has_ended()
+            && !knowledge.is_stable(&PartKey::lifetime(found.key()).to_bytes());
+        // Members that a new collection under the same key has replaced wait for nothing.
+        let has_expired = lifetime.deadline <= now || lifetime.has_ended();
+        let is_known = has_expired && self.is_known();
+        let mut is_clear = true;
+        for part in found.remains().take(knowledge.limits.step) {
+            is_clear = false;
+            let name = part.to_bytes();
+            let shown = self.transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
+            let is_stable = knowledge.is_stable(&name);
+            let is_reset = shown == Some(true);
+            let stays = match shown {
+                Some(true) => !is_stable && self.waits(is_written_elsewhere(part, knowledge), fits),
+                Some(false) => {
+                    has_expired && (!is_stable || is_end_awaited) && self.waits(is_known, fits)
+                }
+                // No delete reaches a field whose own expiry has passed. The core removes it.
+                None => knowledge.is_level_15,
+            };
+            if !stays {
+                let is_deleted = is_reset || knowledge.is_level_15;
+                self.transaction.free_part(part, (!is_deleted).then(|| lifetime.cutoff(now)))?;
+            }
+        }
+        Ok(is_clear)
+    }
+
+    /// Decides about a leftover that is not stable, and counts it if it is given up.
+    fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
+        let is_given_up = is_needed && self.knowledge.is_short;
+        self.waiting.given_up += u64::from(is_given_up);
+        (is_needed || fits) && !is_given_up
+    }
+
+    /// Returns true if an absent member may know the collection.
+    fn is_known(&self) -> bool {
+        let Some(absence) = &self.knowledge.absence else { return false };
+        let birth = self.knowledge.birth(self.found.key());
+        birth.is_some_and(|birth| birth <= absence.since)
+    }
+}
+
+/// Returns true if the writer of `sum` may be extending it on another island.
+fn is_written_elsewhere(sum: PartKey<'_>, knowledge: &Knowledge<'_>) -> bool {
+    // The sums of a process's proposals have its inverted id.
+    let writer = Sum::writer(sum.name);
+    let ids = [writer, Incarnation(!writer.0)];
+    knowledge.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))
 }

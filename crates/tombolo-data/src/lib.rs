@@ -11,6 +11,7 @@
 //! Like the core, the crate has no clock, lock, task or randomness. So the simulator runs it as it
 //! ships.
 
+mod absence;
 mod arrivals;
 mod bytes;
 mod call;
@@ -27,6 +28,8 @@ mod key;
 mod keyspace;
 mod leader;
 mod leftovers;
+mod level15;
+mod lifetimes;
 mod list;
 mod logged;
 mod markers;
@@ -72,7 +75,7 @@ pub use members::Members;
 pub use meter::{Allowance, Halt, Meter, Overseer};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
 pub use reads::Reads;
-pub use records::{Collection, Member, PLACES, Records, Sampled};
+pub use records::{Collection, Due, Member, PLACES, Records, Sampled};
 pub use rules::{Order, Pressure, Rules};
 pub use set::SetMut;
 pub use sorted_set::SortedSetMut;

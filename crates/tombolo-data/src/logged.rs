@@ -63,7 +63,9 @@ impl<'a> Logged<'a> {
             Effect::Renew => {
                 Change::Renew { value, expires, owner: Incarnation::LOG, original: None }
             }
-            Effect::Delete => Change::Delete,
+            Effect::Delete => {
+                expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline })
+            }
         };
         (record, change)
     }
@@ -214,10 +216,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Adds a short step of removing what readers do not see any more to a round without requests.
     /// Returns true if another step should follow at once.
     pub fn clean_in(&mut self, round: &mut NewEntry<'_>) -> bool {
-        let limits = self.table.limits();
         let cleaner = &mut self.keyspace.cleaner;
-        cleaner.begin_round(self.records, round.transaction.start.now, limits.max_drift, true);
-        let knowledge = Knowledge::of(self.table, limits);
+        cleaner.begin_round(self.table, self.records, round.transaction.start.now, true);
+        let knowledge = Knowledge::of(self.table, &cleaner.attendance, self.keyspace.is_level_15);
         let _ = round.transaction.attempt(|transaction| {
             cleaner.step(transaction, &knowledge, &|_| false)?;
             let step = step(transaction, None, &[]);

@@ -13,6 +13,9 @@ pub(crate) const ORDERED: usize = 512;
 /// Number of places over which [`Records::sample`] spreads the keys.
 pub const PLACES: u64 = 1 << 32;
 
+/// The deadline of a collection, and its key.
+pub type Due = (Millis, Box<[u8]>);
+
 /// A key, as a search for victims sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Sampled<'a> {
@@ -82,8 +85,9 @@ pub trait Records {
     /// The cursor at which a scan of strings or of collections meets `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
-    /// The keys of at most `most` collections whose deadline is `now` or earlier.
-    fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>>;
+    /// At most `most` collections whose deadline is `now` or earlier, in ascending order. With
+    /// `after`, only those that follow it.
+    fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due>;
 
     /// The level of use of a key, if it exists.
     fn usage(&self, key: &[u8]) -> Option<Usage>;
@@ -126,6 +130,9 @@ pub trait Collection: Send + Sync {
 
     /// The lifetime, if the key has or had an expiry.
     fn lifetime(&self) -> Option<Lifetime>;
+
+    /// The time of the oldest member, or an earlier one. `None` if there was no member.
+    fn oldest(&self) -> Option<Millis>;
 
     /// The first type that has members.
     fn of(&self) -> Option<CollectionType>;

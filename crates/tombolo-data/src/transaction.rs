@@ -483,7 +483,9 @@ impl<'a> Transaction<'a> {
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
-        let expires = self.start.rules.expiry(expires, self.start.now);
+        let is_put = kind != Kind::Delete;
+        let expires =
+            if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires };
         writes.set(record, is_part, kind, value, expires);
         Ok(())
     }
@@ -516,9 +518,23 @@ impl<'a> Transaction<'a> {
         self.with_record(part, |this, record| this.write(record, Kind::Put(None), value, expires))
     }
 
+    /// Counts gaps of a stream that did not fit into the mark of a group.
+    pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
+        self.writes.iter_mut().for_each(|writes| writes.lost_gaps += gaps);
+    }
+
     /// Deletes a record of a collection.
     pub(crate) fn delete_part(&mut self, part: PartKey<'_>) -> Result<(), TransactionError> {
-        self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], None))
+        self.free_part(part, None)
+    }
+
+    /// Reclaims a record of a collection that `expired` then (rule 18), or else deletes it.
+    pub(crate) fn free_part(
+        &mut self,
+        part: PartKey<'_>,
+        expired: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], expired))
     }
 
     /// Does [`Transaction::renew`] for a record of a collection.

@@ -3,10 +3,11 @@
 //! These are the [leftovers](crate::leftovers) of expired and deleted keys, and members whose key
 //! shows another type. This file finds the keys to visit.
 
+use crate::absence::{Absence, Attendance, Contacts};
 use crate::encoding::PartKey;
 use crate::error::TransactionError;
-use crate::leftovers::{self, Waiting};
-use crate::records::{Collection, Records};
+use crate::leftovers::{self, Visit, Waiting};
+use crate::records::{Collection, Due, Records};
 use crate::transaction::Transaction;
 use crate::value::shown_type;
 use std::{collections::BTreeSet, mem, sync::Arc};
@@ -46,14 +47,59 @@ pub(crate) struct Knowledge<'k> {
     pub(crate) seen: Arc<VersionVector>,
     /// The writes that every member of the cluster has.
     pub(crate) stable: VersionVector,
+    pub(crate) absence: Option<Absence>,
+    /// The lifetimes whose members cannot come back any more. `None` stands for all.
+    final_lifetimes: Option<VersionVector>,
+    /// True if the step makes room for a write, so that nothing can wait.
+    pub(crate) is_short: bool,
+    pub(crate) is_level_15: bool,
     store: &'k dyn Store,
 }
 
 impl<'k> Knowledge<'k> {
-    pub(crate) fn of<S: Store>(table: &'k Table<S>, limits: Limits) -> Knowledge<'k> {
+    pub(crate) fn of<S: Store>(
+        table: &'k Table<S>,
+        attendance: &Attendance,
+        is_level_15: bool,
+    ) -> Knowledge<'k> {
         let seen = Arc::new(table.seen());
         let stable = seen.iter().map(|(origin, _)| (origin, table.stable(origin))).collect();
-        Knowledge { limits, seen, stable, store: table.store() }
+        let limits = table.limits();
+        let absence = attendance.absence.clone();
+        // The offer of a peer that has kept members comes before it confirms their reclaiming.
+        let final_lifetimes = (!table.reclaimed().is_empty()).then(|| {
+            let mut all = if table.may_restore() {
+                VersionVector::default()
+            } else {
+                attendance.confirmed.clone()
+            };
+            all.raise(table.me(), table.last_written());
+            all
+        });
+        Knowledge {
+            limits,
+            seen,
+            stable,
+            absence,
+            final_lifetimes,
+            is_short: false,
+            is_level_15,
+            store: table.store(),
+        }
+    }
+
+    /// Returns true if the lifetime in `record` may be a renewal whose members are reclaimed here,
+    /// and about to be restored (rule 18).
+    pub(crate) fn may_await_members(&self, record: &[u8]) -> bool {
+        self.final_lifetimes.as_ref().is_some_and(|all| !self.covers(all, record))
+    }
+
+    /// Returns the birth of the oldest lifetime of the collection under `key` (rule 18).
+    pub(crate) fn birth(&self, key: &[u8]) -> Option<Millis> {
+        let mut births = Vec::new();
+        let record = PartKey::lifetime(key).to_bytes();
+        self.store.entries(&record, &mut |entry| births.push(entry.original().stamp.millis()));
+        births.into_iter().min()
     }
 
     /// Returns true if every member of the cluster has what a record holds here.
@@ -101,14 +147,18 @@ pub(crate) struct Cleaner {
     noted: BTreeSet<Box<[u8]>>,
     /// Bytes of the lifetimes of the noted keys that have no members.
     noted_bytes: usize,
+    /// The last expired key that a round has taken on, and true if this node was the leader then.
+    last_due: Option<(Due, bool)>,
     waiting: Waiting,
+    contacts: Contacts,
+    pub(crate) attendance: Attendance,
 }
 
 impl Cleaner {
     /// Notes a collection that this node has written to, if it has leftovers.
-    pub(crate) fn note(&mut self, found: &dyn Collection) {
+    pub(crate) fn note(&mut self, found: &dyn Collection, now: Millis) {
         if self.noted.len() < MOST_NOTED
-            && leftovers::has_any(found)
+            && leftovers::has_any(found, now)
             && self.noted.insert(found.key().into())
             && found.of().is_none()
         {
@@ -123,24 +173,36 @@ impl Cleaner {
 
     /// Begins a round if one is due. A node that does not lead visits only the keys that it has
     /// written itself. Returns true if there is work for the leader besides.
-    pub(crate) fn begin_round(
+    pub(crate) fn begin_round<S: Store>(
         &mut self,
+        table: &mut Table<S>,
         records: &dyn Records,
         now: Millis,
-        max_drift: u64,
         leads: bool,
     ) -> bool {
-        let is_time = now.0.abs_diff(self.last_round.0) >= ROUND.min(max_drift).max(1);
+        let max_drift = table.limits().max_drift;
+        let round = ROUND.min(max_drift).max(1);
+        let is_time = now.0.abs_diff(self.last_round.0) >= round;
         if self.has_work() || !is_time && self.changed < BUSY {
             return false;
         }
-        self.changed = 0;
-        let mut keys = records.due(Millis(now.0.saturating_sub(max_drift)), SEARCHED);
+        if is_time {
+            self.attendance = self.contacts.attendance(table, now, round);
+        }
+        // The keys that wait for an absent member would otherwise fill every round.
+        let begins_anew = is_time && self.attendance.absence.is_none();
+        let late = Millis(now.0.saturating_sub(max_drift));
+        self.last_due.take_if(|((at, _), led)| begins_anew || *led != leads || *at > late);
+        let due = records.due(self.last_due.as_ref().map(|(last, _)| last), late, SEARCHED);
+        self.changed = if due.len() == SEARCHED { BUSY } else { 0 };
+        self.last_due = due.last().map(|last| (last.clone(), leads)).or(self.last_due.take());
+        let mut keys: Vec<_> = due.into_iter().map(|(_, key)| key).collect();
+        keys.iter().for_each(|key| table.note_expiry(&PartKey::lifetime(key).to_bytes(), late));
         self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
             let mut has_string = false;
             records.read(found.key(), now, &mut |_| has_string = true);
             let is_new = || !self.waiting.has(found.key()) && !self.noted.contains(found.key());
-            if has_losers(found, has_string) || leftovers::has_any(found) && is_new() {
+            if has_losers(found, has_string) || leftovers::has_any(found, late) && is_new() {
                 keys.push(found.key().into());
             }
         });
@@ -156,7 +218,7 @@ impl Cleaner {
     }
 
     /// Adds about `most` keys with leftovers to the round if it has none: first those that have
-    /// expired by `due`, then those that wait. Returns false if there are none but spared ones.
+    /// expired by `due`, then those that wait. Returns false if it finds none but spared ones.
     pub(crate) fn find_dead(
         &mut self,
         records: &dyn Records,
@@ -165,13 +227,25 @@ impl Cleaner {
         is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         if !self.has_work() {
-            self.keys.extend(records.due(due, most).into_iter().filter(|key| !is_spared(key)));
+            let expired = records.due(None, due, most).into_iter().map(|(_, key)| key);
+            self.keys.extend(expired.filter(|key| !is_spared(key)));
         }
         if !self.has_work() {
             let waiting = self.waiting.keys().filter(|key| !is_spared(key));
             self.keys.extend(waiting.take(most).map(Box::from));
         }
+        if !self.has_work() && self.attendance.absence.is_some() {
+            self.cursor = records.scan_collections(self.cursor, most, &mut |found| {
+                let is_dead = leftovers::has_any(found, due) && !is_spared(found.key());
+                self.keys.extend(is_dead.then(|| found.key().into()));
+            });
+        }
         self.has_work()
+    }
+
+    /// Returns the number of leftovers that were given up since the last call.
+    pub(crate) fn take_given_up(&mut self) -> u64 {
+        mem::take(&mut self.waiting.given_up)
     }
 
     /// Returns true if the present round has keys left.
@@ -181,7 +255,10 @@ impl Cleaner {
 
     /// Drops all work, because another node must do it.
     pub(crate) fn give_up(&mut self) {
-        *self = Cleaner { last_round: self.last_round, cursor: self.cursor, ..Cleaner::default() };
+        self.keys.clear();
+        self.noted.clear();
+        self.noted_bytes = 0;
+        self.waiting = Waiting::default();
     }
 
     /// Cleans the next keys of the round in `transaction`, except those that are spared. Returns
@@ -200,7 +277,8 @@ impl Cleaner {
             let found = transaction.collection(&key).filter(|_| !is_spared(&key));
             let Some(found) = found else { continue };
             let before = transaction.written();
-            if leftovers::free(transaction, &*found, knowledge, waited, &mut self.waiting)? {
+            let waiting = &mut self.waiting;
+            if (Visit { transaction, found: &*found, knowledge, waiting }).free(waited)? {
                 unfinished.push(key);
             }
             drop_losers(transaction, &*found, knowledge, &mut losers)?;

@@ -31,6 +31,7 @@ pub(crate) struct Write {
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Kind {
+    /// With an expiry, the write reclaims a record of a collection that expired then.
     #[default]
     Delete,
     /// A new value, with its owner if that is not the process which asked for the write.
@@ -51,12 +52,15 @@ impl Write {
     pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
         let Write { ref value, expires, .. } = *self;
         match self.kind {
-            Kind::Delete => Change::Delete,
+            Kind::Delete => expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline }),
             Kind::Put(own) => Change::Put { value, expires, owner: own.or(owner) },
             Kind::Renew(owner, original) => {
                 // The newest sibling of a sum may be a reset, from after the deadline of its key.
-                let is_sum = PartKey::parse(record).is_some_and(|part| part.role.is_sum());
-                Change::Renew { value, expires, owner, original: is_sum.then_some(original) }
+                // The original of a lifetime is its birth.
+                let is_given =
+                    |part: PartKey<'_>| part.role.is_sum() || part.role == Role::Lifetime;
+                let original = PartKey::parse(record).is_some_and(is_given).then_some(original);
+                Change::Renew { value, expires, owner, original }
             }
         }
     }
@@ -108,6 +112,8 @@ struct Touched {
     role: Option<Role>,
     /// True if a member was removed, or a new collection has replaced one that expired.
     has_shrunk: bool,
+    /// The number of the write to the lifetime.
+    lifetime: Option<usize>,
 }
 
 impl Reusable for Touched {
@@ -117,6 +123,7 @@ impl Reusable for Touched {
         self.pending.reset();
         self.role = None;
         self.has_shrunk = false;
+        self.lifetime = None;
     }
 }
 
@@ -172,6 +179,8 @@ pub(crate) struct Writes {
     pub(crate) is_spared: Option<Box<Spared>>,
     /// Number of deletes that this test has stopped.
     pub(crate) spared: usize,
+    /// Number of gaps in streams that a group has passed, and will not go back to.
+    pub(crate) lost_gaps: u64,
 }
 
 /// A test for the records that deletes leave in place.
@@ -317,6 +326,18 @@ impl Writes {
         }
         if is_part {
             touch(&mut self.touched, record, write, at, known.is_none());
+        }
+    }
+
+    /// Gives each lifetime that was put the kind that `kind_of` returns for its record and its key.
+    pub(crate) fn date_lifetimes(&mut self, kind_of: impl Fn(&[u8], &[u8]) -> Kind) {
+        for (key, touched) in self.touched.iter() {
+            let Some((record, write)) = touched.lifetime.map(|at| self.records.get_mut(at)) else {
+                continue;
+            };
+            if write.kind != Kind::Delete {
+                write.kind = kind_of(record, key);
+            }
         }
     }
 
@@ -477,6 +498,7 @@ impl Writes {
         self.scratch.reset();
         self.order.reset();
         self.serials = 0;
+        self.lost_gaps = 0;
         self.attempts = 0;
         self.bytes = 0;
     }
@@ -500,6 +522,9 @@ fn touch(
         || part.is_reset(&write.value)
         || part.role == Role::Lifetime
             && Lifetime::parse(&write.value).is_some_and(follows_another);
+    if part.role == Role::Lifetime {
+        touched.lifetime = Some(at);
+    }
     if is_first {
         touched.all.push(at);
     }

@@ -5,6 +5,8 @@
 //! **every** order of events within small limits. So a misreading of the rules in the core is not
 //! repeated here, and a gap in the rules shows as a trace of a few steps.
 //!
+//! Rule 18 has a small model of its own, [`reclaiming`]. The rest of this page is not about it.
+//!
 //! # Scope
 //!
 //! A configuration has two or three places for processes, one or two keys, and up to four
@@ -64,6 +66,7 @@ pub mod bounds;
 pub mod configurations;
 pub mod dots;
 pub mod invariants;
+pub mod reclaiming;
 mod rules;
 pub mod search;
 mod settle;

@@ -1,13 +1,14 @@
 //! Explores every configuration exhaustively and prints the result, then checks that each wrong
 //! variant of the rules is refuted. The argument `traces` also prints the steps that refute each
 //! variant. Any other argument selects the configurations whose names contain it.
+//! Those of rule 18 are all named `reclaiming`.
 
 use std::process::ExitCode;
 use std::thread;
 
 use tombolo_model::bounds::Bounds;
 use tombolo_model::search::{Outcome, explore};
-use tombolo_model::{configurations, trace};
+use tombolo_model::{configurations, reclaiming, trace};
 
 fn main() -> ExitCode {
     let threads = thread::available_parallelism().map_or(1, usize::from).min(2);
@@ -36,7 +37,26 @@ fn main() -> ExitCode {
             None => holds = false,
         }
     }
+    if words.iter().all(|word| "reclaiming".contains(word.as_str())) {
+        holds &= reclaiming_holds(with_traces);
+    }
     if holds { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Returns true if rule 18 keeps its promises, and each of its wrong variants is refuted.
+fn reclaiming_holds(with_traces: bool) -> bool {
+    let mut holds = true;
+    for limits in [reclaiming::configurations::LARGE, reclaiming::configurations::WRONG].concat() {
+        let outcome = reclaiming::explore(&limits);
+        let violation = outcome.counterexample.as_ref().map(|(_, violation)| violation);
+        println!("reclaiming {limits:?}\n    states {}, violation: {violation:?}", outcome.states);
+        let is_right = limits.wrong.is_empty();
+        holds &= violation.is_none() == is_right;
+        if let Some((steps, _)) = outcome.counterexample.filter(|_| with_traces || is_right) {
+            println!("    {steps:?}");
+        }
+    }
+    holds
 }
 
 fn line(bounds: &Bounds, outcome: &Outcome) -> String {

@@ -47,6 +47,15 @@ pub(crate) struct Shown {
     pub(crate) content: Content,
 }
 
+/// A client's write of a lifetime.
+pub(crate) struct Renewal {
+    /// The process that made it.
+    pub(crate) process: usize,
+    pub(crate) dot: Dot,
+    /// The members that this process showed afterwards.
+    pub(crate) members: Vec<Dot>,
+}
+
 /// The clients of the database, and everything that they have written.
 #[derive(Default)]
 pub(crate) struct Clients {
@@ -59,6 +68,13 @@ pub(crate) struct Clients {
     pub(crate) writes: Vec<Vec<Dot>>,
     /// The transaction of each of these writes.
     pub(crate) by_dot: BTreeMap<Dot, usize>,
+    pub(crate) renewals: Vec<Renewal>,
+    /// For each key, the dots that one node has reclaimed and another may have kept alive.
+    pub(crate) contested: BTreeMap<String, Vec<Dot>>,
+    /// The content before the return of a node that no client wrote to.
+    pub(crate) without_idle_node: Option<Content>,
+    /// True during the checks at the end.
+    pub(crate) has_settled: bool,
     /// The latest time that any process has had.
     pub(crate) latest: u64,
     /// For each process, the length of the history when it last got a part of a sync.

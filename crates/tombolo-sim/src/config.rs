@@ -86,6 +86,8 @@ pub struct Config {
     pub calm: bool,
     /// Enables shortages of the nodes' memory.
     pub short_of_memory: bool,
+    /// The limit that syncs must keep to until everything is healed, in bytes of records (rule 19).
+    pub sync_limit: Option<u64>,
 }
 
 impl Config {
@@ -128,6 +130,7 @@ impl Config {
             streams: false,
             calm: false,
             short_of_memory: false,
+            sync_limit: Some(rng.clone().below(6_000) as u64).filter(|bytes| *bytes < 1_200),
         };
         // A tombstone that goes early has the effect of a member that is forgotten.
         Config {
@@ -233,6 +236,7 @@ impl Config {
             streams: false,
             calm: false,
             short_of_memory: false,
+            sync_limit: None,
         }
     }
 
@@ -287,6 +291,7 @@ impl Config {
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
             waiting_bytes: self.waiting_bytes,
+            reclaimed_rounds: 30,
             one_step_bytes: self.one_step_bytes,
         }
     }

@@ -13,8 +13,8 @@ use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, Effect, Event, Incarnation, Message, Node, NodeId, Notice, Purpose, SyncBody,
-    TableId,
+    Declaration, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, Purpose,
+    SyncBody, TableId,
 };
 
 impl World {
@@ -31,6 +31,7 @@ impl World {
         let incarnation = id.incarnation();
         let settings = self.config.settings(id.clone(), format!("n{slot}:1"));
         let tables = SimTables::new(incarnation, self.config.limits(), self.config.shipped_walks);
+        tables.limit.set(self.config.sync_limit.filter(|_| !self.ending));
         let born = self.steady();
         self.procs.push(Process {
             slot,
@@ -49,6 +50,8 @@ impl World {
             checked: BTreeMap::new(),
             superseded: false,
             may_hold: false,
+            was_short: false,
+            ended: Millis(0),
             dropped: BTreeSet::new(),
             paused: BTreeMap::new(),
             fills: BTreeSet::new(),
@@ -74,6 +77,7 @@ impl World {
         let slot = self.procs[process].slot;
         self.trace.say(self.now, &[slot], || "ends".to_string());
         self.procs[process].alive = false;
+        self.procs[process].ended = self.local(process);
         // If another process of the same node is running, the node's address now leads to that
         // process.
         let others = self.procs.iter().enumerate().rev();
@@ -150,6 +154,7 @@ impl World {
                 Effect::Override { table, exclusive } => {
                     self.override_writes(process, table, &exclusive)
                 }
+                Effect::Evict { bytes, .. } => self.evict_for_sync(process, bytes),
                 Effect::Send { to, message } => self.send(process, to, &message),
                 Effect::Attach { table, to } => self.attach(process, table, to),
                 Effect::Dial { address } => {
@@ -249,10 +254,24 @@ impl World {
             Notice::Differs { .. } => self.counts.differing += 1,
             Notice::Clock { wrong: true, .. } => self.sight(Sight::WrongClock),
             Notice::Apart { .. } => self.sight(Sight::Hold),
+            Notice::Short { table, peer, .. } => self.held_for_memory(process, table, peer),
             Notice::Overruled(_) => self.sight(Sight::Overruled),
             Notice::Dropped { .. } => self.sight(Sight::DropHeard),
             Notice::Rejoined { .. } => self.sight(Sight::Rejoin),
             _ => {}
+        }
+    }
+
+    /// Stops sending the ops of a table to `peer`. No writer waits for it any more, as if its link
+    /// had broken.
+    fn held_for_memory(&mut self, process: usize, table: TableId, peer: Incarnation) {
+        self.sight(Sight::NoRoomToMerge);
+        let peer = self.by_incarnation[&peer];
+        let me = &mut self.procs[process];
+        me.was_short = true;
+        me.fan_out.remove(&(table, peer));
+        for (_, links) in me.truth.get_mut(&table).into_iter().flat_map(|it| &mut it.waiting) {
+            links.retain(|(to, _)| *to != peer);
         }
     }
 

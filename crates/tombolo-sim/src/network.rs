@@ -29,6 +29,7 @@ impl Lane {
         match message {
             Message::Members(_)
             | Message::Report { .. }
+            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. }
             | Message::AskClock { .. }
             | Message::Clock { .. }
             | Message::Swim(_) => Lane::Control,

@@ -63,6 +63,11 @@ pub struct Op {
 }
 
 impl Op {
+    /// Tests if the op reclaims what it replaces (rule 18).
+    pub fn is_reclaim(&self) -> bool {
+        self.value.is_none() && self.expires.is_some()
+    }
+
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
         let own = Original { stamp: self.stamp, origin: self.dot.origin };
@@ -77,6 +82,8 @@ pub struct Log {
     index: HashMap<Dot, usize>,
     by_key: BTreeMap<Box<[u8]>, Vec<usize>>,
     replaced_by: BTreeMap<Dot, Vec<Dot>>,
+    /// The dots that some node has reclaimed. That does not replace them.
+    reclaimed: BTreeSet<Dot>,
     origins: BTreeSet<Incarnation>,
     /// Each clear marker, with the last write of each origin that its writer had of the key.
     clears: Vec<(Dot, VersionVector)>,
@@ -139,7 +146,10 @@ impl Log {
         self.index.insert(op.dot, at);
         self.origins.insert(op.dot.origin);
         for dot in &op.replaces {
-            self.replaced_by.entry(*dot).or_default().push(op.dot);
+            match op.is_reclaim() {
+                true => drop(self.reclaimed.insert(*dot)),
+                false => self.replaced_by.entry(*dot).or_default().push(op.dot),
+            }
         }
         let same_key = self.by_key.entry(op.key.clone()).or_default();
         // Keep the ops of a key sorted by rank, because every check asks for a key's newest events.
@@ -193,6 +203,11 @@ impl Log {
         if let Some(at) = self.index.get(&dot) {
             self.ops[*at].unmet.extend(unmet);
         }
+    }
+
+    /// Tests if some node has reclaimed `dot`.
+    pub fn was_reclaimed(&self, dot: Dot) -> bool {
+        self.reclaimed.contains(&dot)
     }
 
     /// Returns the ops whose writers saw and replaced `dot`.

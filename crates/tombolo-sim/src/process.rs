@@ -5,7 +5,7 @@ use crate::requests::{ReceivedRequest, UnansweredRequest};
 use crate::summary::Summary;
 use crate::tables::{SimTable, SimTables};
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Incarnation, Met, Node, NodeId, Store, TableId, VersionVector};
+use tombolo_core::{Dot, Incarnation, Met, Millis, Node, NodeId, Store, TableId, VersionVector};
 
 /// Contents of a table when it was paused.
 #[derive(Clone, Debug)]
@@ -27,6 +27,8 @@ pub struct Process {
     pub node: Node<SimTables>,
     /// True while the process runs. The memory of an ended process stays readable for the checks.
     pub alive: bool,
+    /// The cluster time at which the process ended, or 0.
+    pub(crate) ended: Millis,
     /// The tables that are open for writes.
     pub writable: BTreeSet<TableId>,
     /// The tables that were ever writable, also if they have been dropped since.
@@ -49,6 +51,8 @@ pub struct Process {
     pub superseded: bool,
     /// True if one of the process's tables may be held apart from a peer.
     pub may_hold: bool,
+    /// True once the process has held a table apart for lack of memory.
+    pub(crate) was_short: bool,
     /// The dropped tables that the process once had.
     pub dropped: BTreeSet<TableId>,
     /// The paused tables, with their contents at the beginning of the pause.

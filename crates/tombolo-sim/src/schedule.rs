@@ -26,6 +26,10 @@ impl World {
         // The state of a table that is altered or dropped depends on more than its snapshots.
         let Config { snapshots, altering, disagree, dropping, .. } = self.config;
         let is_plain = !(altering || disagree || dropping);
+        let Config { calm, expiry, streams, short_of_memory, .. } = self.config;
+        if calm && expiry && !streams && !short_of_memory && self.rng.chance(70) {
+            return self.idle_absence();
+        }
         if snapshots && is_plain && self.rng.chance(50) { self.black_out() } else { Ok(()) }
     }
 

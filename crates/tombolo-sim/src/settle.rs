@@ -21,10 +21,16 @@ const PATIENCE: usize = 100;
 const FRAMES: usize = 100_000;
 
 impl World {
+    /// Marks the end of the faults, and gives every sync the memory that it needs.
+    fn begin_ending(&mut self) {
+        self.ending = true;
+        self.procs.iter().for_each(|process| process.node.tables().limit.set(None));
+    }
+
     /// Repairs all faults, lets time pass until the cluster has settled, and checks the final
     /// invariants.
     pub fn settle(&mut self) -> Checked {
-        self.ending = true;
+        self.begin_ending();
         if !self.network.cut.is_empty() {
             self.await_leaders()?;
         }

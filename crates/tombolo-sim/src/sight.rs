@@ -130,6 +130,16 @@ listed! {
     MemoryFull,
     /// The upkeep of collections wrote something.
     Cleaned,
+    /// The upkeep reclaimed a record of an expired collection.
+    Reclaimed,
+    /// A node took back a record that it had reclaimed.
+    Restored,
+    /// A node without clients was away while the keys expired.
+    IdleAbsence,
+    /// A table was held apart, because the merged one would not fit.
+    NoRoomToMerge,
+    /// A node evicted keys to make room for a sync.
+    EvictionForSync,
     /// The upkeep folded the sums of ended processes.
     Folded,
     /// The upkeep dropped members, because their key had another type.

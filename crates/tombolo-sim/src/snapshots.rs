@@ -58,7 +58,7 @@ impl World {
         }
         let Some(recording) = self.disks.open.get_mut(&key) else { return };
         let body = recording.rest.next().expect("it is open").expect("it has no limit");
-        let done = matches!(body, SyncBody::Done { .. });
+        let done = matches!(body, SyncBody::Done(_));
         recording.snapshot.frames.push(encode(id, body));
         if done {
             self.recorded(key);
@@ -163,7 +163,7 @@ fn saved(snapshot: &Snapshot) -> Moment {
                     moment.entries.extend(entries.into_iter().map(|entry| (key.clone(), entry)));
                 }
             }
-            SyncBody::Done { removed_ahead, .. } => moment.removed_ahead = removed_ahead,
+            SyncBody::Done(end) => moment.removed_ahead = end.removed_ahead,
             other => panic!("a snapshot has {other:?}"),
         }
     }

@@ -2,7 +2,9 @@
 
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
-use tombolo_core::{BTreeStore, Dot, EntryRef, Incarnation, Store, VersionVector};
+use tombolo_core::{
+    BTreeStore, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
+};
 use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -90,6 +92,27 @@ impl Store for SimStore {
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
         self.shipped.may_hide_others(key)
+    }
+
+    fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        self.shipped.lifetime_of(key)
+    }
+
+    fn lifetime_showing(
+        &self,
+        lifetime: &[u8],
+        member: &EntryRef<'_>,
+        time: Millis,
+    ) -> Option<(Dot, Original)> {
+        self.shipped.lifetime_showing(lifetime, member, time)
+    }
+
+    fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
+        self.shipped.hides_members(lifetime, time)
+    }
+
+    fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
+        self.shipped.note_expiry(lifetime, time)
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {

@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
-    Declaration, Dot, Epochs, Evict, Incarnation, Limits, Mark, Millis, NewTable, OpRef, OwnerDown,
-    Stamp, Table, TableId, Tables, VersionVector,
+    Declaration, Dot, Epochs, Evict, Incarnation, Limits, Mark, MemoryUse, Millis, NewTable, OpRef,
+    OwnerDown, Stamp, Table, TableId, Tables, VersionVector,
 };
 use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
 use tombolo_store::Reader;
@@ -134,6 +134,8 @@ pub struct SimTables {
     wall: Cell<Millis>,
     /// The shortage of the process's memory.
     pub(crate) pressure: Cell<Pressure>,
+    /// The limit that syncs must keep to.
+    pub(crate) limit: Cell<Option<u64>>,
     /// Writes of client threads that take a table's lock between two steps of the node, each with
     /// the number of steps to wait.
     planned: RefCell<VecDeque<(usize, WantedWrite)>>,
@@ -152,6 +154,7 @@ impl SimTables {
             made: RefCell::default(),
             wall: Cell::default(),
             pressure: Cell::default(),
+            limit: Cell::default(),
             planned: RefCell::default(),
             done: RefCell::default(),
         }
@@ -291,6 +294,16 @@ impl Tables for SimTables {
         self.tables.borrow_mut().remove(&id);
         self.declared.borrow_mut().remove(&id);
         self.made.borrow_mut().retain(|made| *made != id);
+    }
+
+    fn memory(&self) -> Option<MemoryUse> {
+        let limit = self.limit.get()?;
+        let used = self.tables.borrow().values().map(|it| it.reader.bytes() as u64).sum();
+        Some(MemoryUse { used, limit, may_hold: true })
+    }
+
+    fn evictable(&self, id: TableId) -> u64 {
+        self.write(id, |writer| writer.evictable() as u64).map_or(0, |(bytes, _)| bytes)
     }
 
     fn take_stirred(&mut self) -> Vec<TableId> {

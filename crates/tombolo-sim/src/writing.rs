@@ -154,6 +154,9 @@ impl World {
             let done = DoneWrite { cause, asker, ..done };
             self.note_written(process, done, (ends, leader_had.clone()), linked.clone());
         }
+        if self.config.database {
+            self.note_reclaimed(process, &dots);
+        }
         if self.config.database && cause != Cause::Client {
             self.note_freed(&dots);
         }

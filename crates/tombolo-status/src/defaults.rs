@@ -112,5 +112,5 @@ default!(PauseStatus {
 
 default!(HeldStatus {
     since: UNIX_EPOCH;
-    peer, apart, preview
+    peer, apart, preview, shortage
 });

@@ -33,7 +33,7 @@ pub use node::{
 pub use offset::ClockOffset;
 pub use strict::{StrictMember, StrictStatus};
 pub use table::{
-    Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus, Standing,
-    SyncStatus, TableStatus,
+    Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus,
+    ShortageStatus, Standing, SyncStatus, TableStatus,
 };
 pub use tombolo_core::{Evidence, MemberState, Outcome};

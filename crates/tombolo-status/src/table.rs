@@ -2,6 +2,7 @@
 
 use crate::json;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Consistency, Declaration, Encoding, Evict, Kind, Merge, OwnerDown, Policy};
 
@@ -49,6 +50,10 @@ pub struct TableStatus {
     pub hidden: u64,
     /// Keys that hold several concurrent values.
     pub siblings: usize,
+    /// For each budget that was exceeded since this node started, the number of items that the
+    /// table has given up although an absent node could need them.
+    #[serde(default)]
+    pub given_up: BTreeMap<String, u64>,
     /// Size of the conflict ledger.
     pub ledger: LedgerStatus,
     /// Progress of the syncs that are bringing records, if there are any.
@@ -134,7 +139,7 @@ pub struct SyncStatus {
 }
 
 /// A linked node with which a table is not merged yet, because both sides may have written it
-/// during a network split.
+/// during a network split, or because memory is lacking.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeldStatus {
     /// Name of the node.
@@ -146,6 +151,17 @@ pub struct HeldStatus {
     pub apart: bool,
     /// Preview of the merge, once it has been computed.
     pub preview: Option<PreviewStatus>,
+    /// The memory that the merge lacks. It then begins by itself once there is room.
+    pub shortage: Option<ShortageStatus>,
+}
+
+/// The memory that a node lacks to merge a table.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ShortageStatus {
+    /// Name of the node: this one, or the peer.
+    pub node: String,
+    /// Bytes by which its `max-memory` is too low, at least.
+    pub bytes: u64,
 }
 
 /// Changes that a merge would make to a table of this node.

@@ -6,7 +6,7 @@ use crate::view::Shown;
 use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{Entry, EntryRef, Millis};
-use tombolo_data::{self as data, Collection as _, Sampled, Subject, TransactionError, Usage};
+use tombolo_data::{self as data, Collection as _, Due, Sampled, Subject, TransactionError, Usage};
 
 impl data::Records for Reader {
     #[inline]
@@ -69,8 +69,8 @@ impl data::Records for Reader {
         self.cursor_of(key)
     }
 
-    fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
-        self.collections().due(now, most)
+    fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due> {
+        self.collections().due(after, now, most)
     }
 
     fn sample(

@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Dot, EntryRef, Incarnation, Stamp, Store, VersionVector};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, Original, Stamp, Store, VersionVector};
 use tombolo_data::Arrivals;
-use tombolo_data::encoding::{PartKey, RESERVED, Reach, Role};
+use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -291,8 +291,11 @@ impl ConcurrentStore {
     }
 
     fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
-        let has_string = || self.writer.get(key).is_some_and(|string| string.has_value());
-        self.records.collections.count_page(key, before, after, has_string);
+        self.records.collections.count_page(key, before, after, || self.has_string(key));
+    }
+
+    fn has_string(&self, key: &[u8]) -> bool {
+        self.writer.get(key).is_some_and(|string| string.has_value())
     }
 
     /// Splits the changes of a batch by where they are stored.
@@ -514,6 +517,35 @@ impl Store for ConcurrentStore {
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
         PartKey::parse(key).is_some_and(|part| part.role == Role::Lifetime)
+    }
+
+    fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        let member = PartKey::parse(key).filter(|part| part.role.of().is_some())?;
+        Some(PartKey::lifetime(member.key).to_bytes().into())
+    }
+
+    fn lifetime_showing(
+        &self,
+        key: &[u8],
+        of: &EntryRef<'_>,
+        at: Millis,
+    ) -> Option<(Dot, Original)> {
+        let mut latest = None;
+        self.entries(key, &mut |entry| {
+            let ranked = |value| Some((Lifetime::parse(value)?, entry.dot, entry.original()));
+            latest = latest.max(entry.value.and_then(ranked));
+        });
+        let (value, dot, birth) = latest.filter(|(value, ..)| at < value.deadline)?;
+        (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, birth))
+    }
+
+    fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
+        PartKey::parse(lifetime).is_some_and(|it| self.records.collections.hides(it.key, time))
+    }
+
+    fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
+        let note = |key| self.records.collections.note_expiry(key, time, || self.has_string(key));
+        PartKey::parse(lifetime).is_some_and(|it| note(it.key))
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {

@@ -85,8 +85,8 @@ fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) -> (usi
                     SyncBody::Chunk(chunk) => {
                         asker.on_chunk(other, session, &chunk, NOW);
                     }
-                    SyncBody::Done { live, removed_ahead } => {
-                        asker.on_done(other, session, live, removed_ahead, NOW);
+                    SyncBody::Done(end) => {
+                        asker.on_done(other, session, end, NOW);
                     }
                     _ => {}
                 }

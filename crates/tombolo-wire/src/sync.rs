@@ -9,7 +9,8 @@ use crate::parts::{
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Incarnation, LiveSet, Purpose, Rest, Stamp, SyncBody,
+    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, Incarnation, LiveSet, Purpose, Rest, Stamp,
+    SyncBody, SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -18,6 +19,12 @@ const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
 const DONE: u8 = 4;
 const ASK_MORE: u8 = 5;
+
+// Tags of level 16.
+const ASK_WITH_RECLAIMED: u8 = 6;
+const DONE_WITH_RECLAIMED: u8 = 7;
+const OFFER: u8 = 8;
+const FULL: u8 = 9;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -30,7 +37,7 @@ const LEAST_KEY: usize = 3;
 pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
         SyncBody::Ask(ask) => {
-            out.push(ASK);
+            write_tag(out, [ASK, ASK_WITH_RECLAIMED], &ask.reclaimed);
             write_ask(out, ask);
         }
         SyncBody::AskMore { parts } => {
@@ -49,8 +56,13 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             out.push(CHUNK);
             write_chunk(out, chunk);
         }
-        SyncBody::Done { live, removed_ahead } => {
-            out.push(DONE);
+        SyncBody::Offer => out.push(OFFER),
+        SyncBody::Full { missing } => {
+            out.push(FULL);
+            write::u64(out, *missing);
+        }
+        SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed }) => {
+            write_tag(out, [DONE, DONE_WITH_RECLAIMED], reclaimed);
             write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
@@ -60,10 +72,32 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     }
 }
 
+/// Writes the first of two tags, or the second and the `reclaimed` dots if there are any.
+fn write_tag(out: &mut Vec<u8>, [plain, with_dots]: [u8; 2], reclaimed: &Dots) {
+    if reclaimed.is_empty() {
+        return out.push(plain);
+    }
+    out.push(with_dots);
+    write_map(out, reclaimed, write_set);
+}
+
+/// Reads the reclaimed dots, if the tag says that they follow.
+fn read_reclaimed(reader: &mut Reader<'_>, follow: bool) -> Read<Dots> {
+    if !follow {
+        return Ok(Dots::new());
+    }
+    let dots = read_map(reader, "reclaimed", 8 + LEAST_SET, |it| read_set(it, "reclaimed"))?;
+    // A message without any has the other tag.
+    if dots.is_empty() { Err(reader.unknown("reclaimed", 0u8)) } else { Ok(dots) }
+}
+
 pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
     match reader.u8("step")? {
         // Rename the reader, so that an error names the sync message and not only the frame kind.
-        ASK => read_ask(reader.rename("sync ask")).map(SyncBody::Ask),
+        tag @ (ASK | ASK_WITH_RECLAIMED) => {
+            let reclaimed = read_reclaimed(reader.rename("sync ask"), tag != ASK)?;
+            read_ask(reader, reclaimed).map(SyncBody::Ask)
+        }
         ASK_MORE => Ok(SyncBody::AskMore { parts: read_parts(reader.rename("sync ask more"))? }),
         BEGIN => {
             reader.rename("sync begin");
@@ -75,13 +109,13 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
             }))
         }
         CHUNK => read_chunk(reader.rename("sync chunk")).map(SyncBody::Chunk),
-        DONE => {
-            reader.rename("sync done");
-            Ok(SyncBody::Done {
-                live: reader.list("live", 8 + LEAST_SET, read_live)?,
-                removed_ahead: read_dots(reader, "removed ahead")?,
-            })
-        }
+        OFFER => Ok(SyncBody::Offer),
+        FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
+        tag @ (DONE | DONE_WITH_RECLAIMED) => Ok(SyncBody::Done(SyncEnd {
+            reclaimed: read_reclaimed(reader.rename("sync done"), tag != DONE)?,
+            live: reader.list("live", 8 + LEAST_SET, read_live)?,
+            removed_ahead: read_dots(reader, "removed ahead")?,
+        })),
         other => Err(reader.unknown("step", other)),
     }
 }
@@ -122,8 +156,9 @@ fn read_parts(reader: &mut Reader<'_>) -> Read<Vec<u8>> {
     Ok(parts.to_vec())
 }
 
-fn read_ask(reader: &mut Reader<'_>) -> Read<Ask> {
+fn read_ask(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Ask> {
     Ok(Ask {
+        reclaimed,
         seen: read_vector(reader, "seen")?,
         rest: read_option(reader, "rest", read_rest)?,
         live_beyond: read_map(reader, "live beyond", 8 + LEAST_SET, |reader| {

@@ -3,6 +3,7 @@
 mod captures;
 mod catching_up;
 mod data;
+mod healing;
 mod nodes;
 mod records;
 mod streams;
@@ -46,4 +47,5 @@ pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
         .chain(streams::MUTANTS)
         .chain(captures::MUTANTS)
         .chain(catching_up::MUTANTS)
+        .chain(healing::MUTANTS)
 }

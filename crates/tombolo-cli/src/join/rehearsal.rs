@@ -72,6 +72,7 @@ fn counts(table: &TableStatus, now: SystemTime) -> Grid<&HeldStatus> {
 
 fn note(held: &HeldStatus, policy: &Policy) -> String {
     match &held.preview {
+        _ if held.shortage.is_some() => "memory is lacking, see `tombolo status`".to_owned(),
         _ if !held.apart => "it may yet turn out that both are one island".to_owned(),
         None => "being looked at, ask again".to_owned(),
         Some(preview) if preview.conflicts > 0 => format!("conflicts: {}", policy.facts().outcome),

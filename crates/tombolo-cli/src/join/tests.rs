@@ -39,9 +39,15 @@ fn a_preview_lists_the_changes_and_the_next_commands() {
         ],
         looked: at(96_000),
     };
-    let apart =
-        HeldStatus { peer: "n2".into(), since: at(90_000), apart: true, preview: Some(preview) };
-    let early = HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, preview: None };
+    let apart = HeldStatus {
+        peer: "n2".into(),
+        since: at(90_000),
+        apart: true,
+        preview: Some(preview),
+        shortage: None,
+    };
+    let early =
+        HeldStatus { peer: "n3".into(), since: at(99_500), apart: false, ..Default::default() };
     let carts = TableStatus { held: vec![apart, early], ..table("carts") };
     let view = view(vec![carts, table("other")]);
     let golden = "\

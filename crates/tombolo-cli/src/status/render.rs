@@ -266,13 +266,24 @@ fn attention(table: &TableStatus) -> Vec<String> {
         );
         lines.push(line);
     }
-    let apart: Vec<&str> =
-        table.held.iter().filter(|held| held.apart).map(|held| held.peer.as_str()).collect();
+    let apart: Vec<&str> = table
+        .held
+        .iter()
+        .filter(|held| held.apart && held.shortage.is_none())
+        .map(|held| held.peer.as_str())
+        .collect();
     if !apart.is_empty() {
         lines.push(format!(
             "table {} is kept apart from {}'s, see `tombolo preview`",
             table.name,
             apart.join(", ")
+        ));
+    }
+    for (budget, items) in &table.given_up {
+        lines.push(format!(
+            "table {}: {} {budget} did not fit their budget while a node was away",
+            table.name,
+            grouped(*items)
         ));
     }
     if table.ledger.dropped > 0 {

@@ -224,7 +224,7 @@ fn the_effects_of_a_split_are_shown() {
         conflicts: 1,
     };
     let idle = SyncStatus { peer: "n9".into(), at: at(1_120_000), ..Default::default() };
-    let held = HeldStatus { peer: "n2".into(), since: at(0), apart: true, preview: None };
+    let held = HeldStatus { peer: "n2".into(), since: at(0), apart: true, ..Default::default() };
     let table = &mut view.tables[0];
     table.syncs = vec![sync("n3", 1_000), idle];
     table.ledger = LedgerStatus { undecided: 2, dropped: 5, ..Default::default() };

@@ -10,6 +10,7 @@ mod discovery;
 mod eviction;
 mod export;
 mod frozen;
+mod healing;
 mod import;
 mod membership;
 mod operate;

@@ -11,6 +11,13 @@ use alloc::vec::Vec;
 /// Sets of dots of several origins.
 pub type Dots = BTreeMap<Incarnation, DotSet>;
 
+impl Dot {
+    /// Returns true if the dot is one of `dots`.
+    pub fn is_in(self, dots: &Dots) -> bool {
+        dots.get(&self.origin).is_some_and(|of_origin| of_origin.contains(self.seq))
+    }
+}
+
 /// The causal state of an origin that is not settled (stored compactly).
 #[derive(Default, Debug)]
 struct Known {
@@ -28,7 +35,7 @@ struct Known {
 
 /// `seen`, the live dots, their sums and `removed_ahead` of one table, by origin.
 ///
-/// A dot covered by `seen` and not live is dead, for ever.
+/// A dot covered by `seen` and not live is dead, for ever, unless it is reclaimed (rule 18).
 #[derive(Default, Debug)]
 pub struct Origins {
     /// The origins that are not settled, sorted. Each op needs several lookups here, and most
@@ -191,6 +198,11 @@ impl Origins {
         {
             self.removed_ahead += 1;
         }
+    }
+
+    /// Takes back that `dot` was removed ahead, because it is restored (rule 18).
+    pub fn forget_removed(&mut self, dot: Dot) {
+        self.removed_ahead -= usize::from(self.unsettle(dot.origin).removed_ahead.remove(&dot.seq));
     }
 
     /// Forgets which dots of `origin` are dead. Only a strict table may: see rule 17.

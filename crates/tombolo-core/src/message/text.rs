@@ -1,6 +1,6 @@
 //! Messages in one line of text, for traces of the protocol.
 
-use super::{AtomicMessage, JoinState, Message, Purpose, SyncBody};
+use super::{AtomicMessage, JoinState, Message, Purpose, SyncBody, SyncEnd};
 use crate::id::TableId;
 use alloc::string::String;
 use core::fmt;
@@ -77,10 +77,12 @@ impl fmt::Display for SyncBody {
             SyncBody::AskMore { parts } => write!(f, "name more origins, {} parts", parts.len()),
             SyncBody::Begin(begin) => write!(f, "begin, you lack {} records", begin.lacking),
             SyncBody::Chunk(chunk) => {
-                let entries: usize = chunk.keys.iter().map(|key| key.entries.len()).sum();
+                let entries = chunk.entries();
                 write!(f, "chunk of {} keys with {entries} records", chunk.keys.len())
             }
-            SyncBody::Done { live, removed_ahead } => {
+            SyncBody::Full { missing } => write!(f, "I lack {missing} bytes to merge"),
+            SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
+            SyncBody::Done(SyncEnd { live, removed_ahead, .. }) => {
                 let ahead = removed_ahead.len();
                 write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
             }

@@ -4,7 +4,7 @@ use super::context::Context;
 use super::event::Notice;
 use super::host::Tables;
 use crate::clock::Dot;
-use crate::id::TableId;
+use crate::id::{Incarnation, TableId};
 use crate::members::{Known, Members};
 use crate::message::Message;
 use crate::store::Store;
@@ -23,12 +23,20 @@ pub(super) fn release_ops(cx: &mut Context<impl Tables>, table: TableId) {
 }
 
 /// Ends the waits that have lasted too long, and catching up if nothing more is to come.
-pub(super) fn tick(cx: &mut Context<impl Tables>, now: Millis, table: TableId) {
+/// Nothing comes from a peer that `is_short`: one of the two lacks the memory to merge.
+pub(super) fn tick(
+    cx: &mut Context<impl Tables>,
+    now: Millis,
+    table: TableId,
+    is_short: impl Fn(Incarnation) -> bool,
+) {
     let calm = cx.settings.sync_interval;
     let missing = cx.catalog.with(table, |machine| {
         // Writers wait for the acknowledgements of waiting ops, so the wait is short.
         machine.end_waits(now, calm / 4);
-        machine.end_catching_up(now, calm, |machine, dot| may_arrive(&cx.members, machine, dot))
+        machine.end_catching_up(now, calm, |machine, dot| {
+            may_arrive(&cx.members, machine, dot, &is_short)
+        })
     });
     if let Some(missing) = missing.filter(|missing| !missing.is_empty()) {
         cx.effects.notify(Notice::Lost { table, missing });
@@ -37,9 +45,16 @@ pub(super) fn tick(cx: &mut Context<impl Tables>, now: Millis, table: TableId) {
 }
 
 /// Returns true if a process that may be running has the write `dot`, or cannot be asked.
-fn may_arrive<S: Store>(members: &Members, table: &Table<S>, dot: Dot) -> bool {
+fn may_arrive<S: Store>(
+    members: &Members,
+    table: &Table<S>,
+    dot: Dot,
+    is_short: impl Fn(Incarnation) -> bool,
+) -> bool {
     members.others().any(|known: &Known| {
         let member = known.member.id.incarnation();
-        !members.has_ended(member) && (!known.linked || table.peer_has(member, dot))
+        !members.has_ended(member)
+            && !is_short(member)
+            && (!known.linked || table.peer_has(member, dot))
     })
 }

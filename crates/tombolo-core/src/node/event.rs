@@ -1,5 +1,6 @@
 //! The events that the node machine handles, and the effects that it returns.
 
+use super::view::Shortage;
 use crate::atomic::{Reply, Request, RequestId};
 use crate::clock::VersionVector;
 use crate::declaration::{Declaration, DeclarationError, Epochs};
@@ -252,6 +253,14 @@ pub enum Effect {
         /// The keys that only the peer's island wrote or deleted.
         exclusive: Vec<ExclusiveWrite>,
     },
+    /// Evict keys of about `bytes` bytes to make room for a sync, even if another node leads the
+    /// table (rule 19).
+    Evict {
+        /// The table whose policy chooses the keys.
+        table: TableId,
+        /// Number of bytes to free.
+        bytes: usize,
+    },
     /// Execute a request with the rules of the data types (`tombolo-data`), and wait for as many
     /// nodes as it asks for. Then reply to the asker: to a peer by
     /// [`AtomicMessage::Reply`](crate::AtomicMessage::Reply), to this node by [`Event::Answered`].
@@ -409,6 +418,16 @@ pub enum Notice {
         table: TableId,
         /// The peer.
         peer: Incarnation,
+    },
+    /// A table is held apart from the peer's, because the memory of one of the two nodes is too
+    /// small for both. They merge when there is room.
+    Short {
+        /// The table.
+        table: TableId,
+        /// The peer.
+        peer: Incarnation,
+        /// The memory that is missing.
+        shortage: Shortage,
     },
     /// A table that was held apart is merging with the peer's copy again.
     Rejoined {

@@ -3,17 +3,19 @@
 //! A table may be declared so that two islands which both wrote it do not merge automatically: an
 //! operator wants to look first (`merge=hold`), neither side is to change (`ignore`), or one island
 //! is to take over the other's content (`yield_island`). Then a peer is *held*: neither its ops nor
-//! its syncs are taken in.
+//! its syncs are taken in. A peer is also held while either node lacks the memory to merge.
 //!
 //! A link does not reveal if two replicas belong to two islands: the link may have been down
 //! briefly while a third node connected both. The writes do reveal it: if the writes that each had
 //! when they met reach the other without this link, both are in one island.
 
+mod shortage;
+
 use super::context::Context;
 use super::event::{Effect, Notice};
 use super::host::Tables;
 use super::replication::Replication;
-use super::view::HeldView;
+use super::view::{HeldView, Shortage};
 use crate::clock::VersionVector;
 use crate::declaration::Policy;
 use crate::error::AdminError;
@@ -24,6 +26,7 @@ use crate::time::Millis;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
+use shortage::Unmet;
 
 /// Maximum number of differing keys for which the preview of a join is repeated.
 const REPEATED: u64 = 10_000;
@@ -55,6 +58,10 @@ struct Held {
     island: Option<Island>,
     /// This node's island, as last reported to the peer.
     told: Option<Island>,
+    /// Set if this node lacks the memory to merge.
+    need: Option<Unmet>,
+    /// Bytes that the peer lacks to merge, if it has said so.
+    peer_lacks: Option<u64>,
 }
 
 /// The stage of a hold.
@@ -69,6 +76,25 @@ enum Stage {
 }
 
 impl Held {
+    fn new(since: Millis, mine: VersionVector, stage: Stage) -> Held {
+        Held {
+            since,
+            mine,
+            theirs: None,
+            stage,
+            preview: None,
+            island: None,
+            told: None,
+            need: None,
+            peer_lacks: None,
+        }
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        let here = self.need.map(|need| Shortage { is_here: true, bytes: need.missing });
+        here.or(self.peer_lacks.map(|bytes| Shortage { is_here: false, bytes }))
+    }
+
     /// Returns true if the two nodes are known to be in different islands.
     fn is_apart(&self) -> bool {
         self.stage != Stage::Meeting
@@ -130,6 +156,11 @@ impl Holds {
         self.get(peer, id).is_some_and(Held::is_apart)
     }
 
+    /// Returns true if `peer` is held for lack of memory.
+    pub(super) fn is_short(&self, peer: Incarnation, id: TableId) -> bool {
+        self.get(peer, id).and_then(Held::shortage).is_some()
+    }
+
     /// Returns true if `peer` is held, and gets none of the table's content.
     pub(super) fn withholds(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(|held| held.stage != Stage::Overriding)
@@ -142,7 +173,13 @@ impl Holds {
     pub(super) fn views(&self, id: TableId) -> Vec<HeldView> {
         let view = |(peer, held): (Incarnation, &Held)| {
             let preview = held.preview.clone();
-            HeldView { peer, since: held.since, apart: held.is_apart(), preview }
+            HeldView {
+                peer,
+                since: held.since,
+                apart: held.is_apart(),
+                preview,
+                shortage: held.shortage(),
+            }
         };
         self.of(id).map(view).collect()
     }
@@ -191,22 +228,17 @@ impl<T: Tables> Holding<'_, T> {
 
     pub(super) fn hold(&mut self, peer: Incarnation, id: TableId) {
         assert!(!self.replication[id].has_peer(peer), "a held peer does not replicate");
-        let held = Held {
-            since: self.now,
-            mine: self.cx.catalog.with(id, |table| table.seen()),
-            theirs: None,
-            stage: Stage::Meeting,
-            preview: None,
-            island: None,
-            told: None,
-        };
+        let held =
+            Held::new(self.now, self.cx.catalog.with(id, |table| table.seen()), Stage::Meeting);
         self.holds.held.insert((id, peer), held);
         self.tell_table(id);
         self.replication.tell_standing(self.cx, peer, id);
     }
 
     fn tell_table(&self, id: TableId) {
-        self.cx.catalog.with(id, |table| table.set_held(self.holds.has_any(id)));
+        // No side can be chosen while the memory is short.
+        let is_held = self.holds.of(id).any(|(_, held)| held.shortage().is_none());
+        self.cx.catalog.with(id, |table| table.set_held(is_held));
     }
 
     /// Ends the hold of a peer, and starts replicating with it.
@@ -249,7 +281,9 @@ impl<T: Tables> Holding<'_, T> {
         if !self.holds.withholds(from, id) {
             return;
         }
-        if self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds() {
+        if self.holds.is_short(from, id) {
+            self.release(from, id);
+        } else if self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds() {
             // The peer is not rehearsing, but must hold its table as well.
             self.say_apart(from, id, true);
         } else if !self.is_filling(id) || self.reported(from, id).is_some_and(|it| it.is_empty()) {
@@ -295,7 +329,10 @@ impl<T: Tables> Holding<'_, T> {
         let mut covered = true;
         let mut included = true;
         for id in self.unmerged(peer, id) {
-            let held = self.holds.get(peer, id).filter(|held| held.stage != Stage::Overriding);
+            let held = self
+                .holds
+                .get(peer, id)
+                .filter(|held| held.stage != Stage::Overriding && held.shortage().is_none());
             let Some(Held { mine, theirs: Some(theirs), .. }) = held else { return };
             had_something |= !theirs.is_empty();
             covered &= self.cx.catalog.with(id, |table| table.origins().covers_all(theirs));
@@ -322,6 +359,10 @@ impl<T: Tables> Holding<'_, T> {
             // No report could be sent while the table was being filled.
             if !self.replication[id].has_told(peer) {
                 self.replication.tell_standing(self.cx, peer, id);
+            }
+            if self.holds.is_short(peer, id) {
+                self.look_for_room(peer, id);
+                continue;
             }
             self.compare(peer, id);
             let settled = self.cx.feeds(peer) && self.is_settled(peer, id);
@@ -449,10 +490,11 @@ impl<T: Tables> Holding<'_, T> {
 
     /// Lets this island's content replace that of every peer that the table is held apart from.
     pub(super) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
-        let held = self.held_of(name)?;
+        let mut held = self.held_of(name)?;
+        held.retain(|(peer, id)| !self.holds.is_short(*peer, *id));
         let home = self.cx.catalog.id_of(name);
         // A table that is being filled cannot be chosen as a side yet.
-        if !self.cx.catalog[home].writable {
+        if held.is_empty() || !self.cx.catalog[home].writable {
             return Err(AdminError::NothingHeld(name.into()));
         }
         self.cx.wake(home);
@@ -471,7 +513,7 @@ impl<T: Tables> Holding<'_, T> {
         self.holds.is_rehearsal = on;
         let held: Vec<_> = self.holds.held.keys().copied().collect();
         for (id, peer) in held {
-            if !on && !self.cx.catalog[id].declaration.holds() {
+            if !on && !self.cx.catalog[id].declaration.holds() && !self.holds.is_short(peer, id) {
                 self.release(peer, id);
             }
         }

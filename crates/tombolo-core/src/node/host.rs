@@ -3,6 +3,7 @@
 use crate::declaration::{Declaration, Epochs};
 use crate::id::TableId;
 use crate::store::Store;
+use crate::sync::MemoryUse;
 use crate::table::Table;
 use alloc::vec::Vec;
 
@@ -20,6 +21,16 @@ pub trait Tables {
     /// Returns true if a table that the node machine does not know has this id.
     fn is_taken(&self, _: TableId) -> bool {
         false
+    }
+
+    /// Returns the memory of the node as it is now. `None` if it has no limit.
+    fn memory(&self) -> Option<MemoryUse> {
+        None
+    }
+
+    /// Returns the bytes that the eviction policy of a table can free at most.
+    fn evictable(&self, _: TableId) -> u64 {
+        0
     }
 
     /// Returns the tables for which [`Table::take_stirred`] was true since the last call. The host

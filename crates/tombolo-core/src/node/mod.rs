@@ -48,4 +48,4 @@ pub use host::{NewTable, Tables};
 pub use machine::Node;
 pub use replication::Answer;
 pub use settings::{BeginRule, Settings};
-pub use view::{HeldView, LinkView, TableView, Unready, Unshared};
+pub use view::{HeldView, LinkView, Shortage, TableView, Unready, Unshared};

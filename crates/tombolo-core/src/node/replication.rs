@@ -1,5 +1,9 @@
 //! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
 
+mod room;
+
+pub(super) use room::Admission;
+
 use super::catching_up;
 use super::context::Context;
 use super::event::{Effect, Notice};
@@ -10,7 +14,7 @@ use super::reports::Reports;
 use super::settings::Settings;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Message, SyncBody};
-use crate::sync::{Aim, Answered, Finished};
+use crate::sync::{Aim, Answered, Finished, MemoryUse};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -35,6 +39,10 @@ pub(super) struct Replication {
     answering: BTreeSet<(Incarnation, TableId)>,
     /// The responses that have arrived, and whose end is being applied.
     finishing: BTreeSet<(Incarnation, TableId)>,
+    /// The tables that have the content of a snapshot, and were not synced yet.
+    restored: BTreeSet<TableId>,
+    /// True if any table came from a snapshot.
+    has_restored: bool,
 }
 
 /// The replication of one table.
@@ -43,6 +51,7 @@ pub(super) struct Replicated {
     /// The linked peers that replicate the table, each with true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
+    admitted: BTreeMap<Incarnation, Admission>,
     filling: Filling,
     reports: Reports,
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
@@ -70,6 +79,10 @@ impl Replicated {
     /// Returns true if `peer` replicates the table, and no sync with it has completed.
     pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
         self.peers.get(&peer) == Some(&false)
+    }
+
+    pub(super) fn admission(&self, peer: Incarnation) -> Option<Admission> {
+        self.admitted.get(&peer).copied()
     }
 
     /// Returns true if `peer` was sent this node's whole `seen`.
@@ -125,7 +138,8 @@ impl Replicated {
                 let behind = lag >= sync_interval || too_far && lag > 0;
                 // During its first filling, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !filling.has_begun() || !due.is_empty());
-                if was_idle && (behind || !synced) && !waits || stuck {
+                let is_wanted = behind || !synced || table.has_offer(peer);
+                if was_idle && is_wanted && !waits || stuck {
                     due.push(peer);
                 }
             }
@@ -186,6 +200,7 @@ impl Replication {
     /// Forgets a table, with its running syncs.
     pub(super) fn remove(&mut self, id: TableId) {
         self.tables.remove(&id);
+        self.restored.remove(&id);
         self.answering.retain(|(_, table)| *table != id);
         self.finishing.retain(|(_, table)| *table != id);
     }
@@ -216,6 +231,7 @@ impl Replication {
     pub(super) fn detach(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
         let state = self.of(id);
         state.peers.remove(&peer);
+        state.admitted.remove(&peer);
         state.filling.forget(peer);
         state.reports.forget(peer);
         state.differs.remove(&peer);
@@ -261,7 +277,10 @@ impl Replication {
             && state.peers.values().all(|synced| *synced)
             && !cx.catalog.with(id, |table| {
                 let is_active = |peer| {
-                    table.asking(peer).is_some() || table.is_behind(peer) || table.differs(peer)
+                    table.asking(peer).is_some()
+                        || table.has_offer(peer)
+                        || table.is_behind(peer)
+                        || table.differs(peer)
                 };
                 let waits = table.waiting_ops().next().is_some();
                 waits || table.is_catching_up() || state.peers().any(is_active)
@@ -289,6 +308,8 @@ impl Replication {
     /// Notes that a snapshot replaces the first filling.
     pub(super) fn on_restored(&mut self, id: TableId) {
         self.of(id).filling.begin(&[]);
+        self.restored.insert(id);
+        self.has_restored = true;
     }
 
     /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
@@ -308,7 +329,17 @@ impl Replication {
         if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
             return;
         }
-        match &(if open.is_empty() { closed } else { open })[..] {
+        let mut sources = if open.is_empty() { closed } else { open };
+        // Only a join is checked against the memory. Each peer has found room for this table, so it
+        // fits unless other tables take much here (rule 19).
+        let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
+        if sources.len() > 1
+            && self.has_content(cx, id)
+            && cx.catalog.host().memory().is_some_and(is_tight)
+        {
+            sources.truncate(1);
+        }
+        match &sources[..] {
             [] => {}
             // With a single peer, one ordinary sync brings all records and also advances `seen`.
             [_] => {
@@ -365,10 +396,16 @@ impl Replication {
 
     /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
     /// ahead of this node for too long, even without a gap.
-    pub(super) fn tick(&mut self, cx: &mut Context<impl Tables>, now: Millis, awake: &[TableId]) {
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        awake: &[TableId],
+        is_short: impl Fn(Incarnation, TableId) -> bool,
+    ) {
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
-            catching_up::tick(cx, now, id);
+            catching_up::tick(cx, now, id, |peer| is_short(peer, id));
             // The writes that a complete response waits for may have arrived.
             cx.catalog.with(id, |table| {
                 let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
@@ -425,14 +462,11 @@ impl Replication {
                     cx.effects.notify(Notice::Syncing { table, peer: from });
                 }
             }
-            SyncBody::Chunk(chunk) => {
-                let exclusive =
-                    cx.catalog.with(table, |it| it.on_chunk(from, session, &chunk, now));
-                cx.effects.override_writes(table, exclusive);
-                catching_up::release_ops(cx, table);
-            }
-            SyncBody::Done { live, removed_ahead } => {
-                cx.catalog.with(table, |it| it.on_done(from, session, live, removed_ahead, now));
+            SyncBody::Chunk(chunk) => self.on_chunk(cx, now, (from, table, session), &chunk),
+            SyncBody::Full { .. } => unreachable!("the holds take it"),
+            SyncBody::Offer => cx.catalog.with(table, |it| it.on_offer(from)),
+            SyncBody::Done(end) => {
+                cx.catalog.with(table, |it| it.on_done(from, session, end, now));
                 // The end of the response is applied later in small steps, because that needs scans
                 // of the whole table.
                 self.finishing.insert((from, table));
@@ -482,7 +516,9 @@ impl Replication {
 
     /// Notes a complete sync with `peer`. Returns true if it is the table's first.
     pub(super) fn on_synced(&mut self, peer: Incarnation, id: TableId) -> bool {
+        self.restored.remove(&id);
         let state = self.of(id);
+        state.admitted.remove(&peer);
         state.peers.entry(peer).and_modify(|synced| *synced = true);
         state.filling.on_synced(peer)
     }
@@ -521,7 +557,7 @@ impl Replication {
                 // A held peer gets the whole `seen` once this table speaks for an island.
                 reports.keep_told(|peer| peers.contains_key(&peer));
             }
-            reports.send_news(cx, id);
+            reports.send_news(cx, id, peers.keys().copied());
         }
         // This includes reports that came from other nodes. So the two ends of a chain of nodes
         // hear of each other.

@@ -4,7 +4,7 @@ use super::context::Context;
 use super::host::Tables;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
-use crate::message::Message;
+use crate::message::{Message, SyncBody};
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::mem;
 
@@ -50,11 +50,22 @@ impl Reports {
         self.told.retain(|peer, _| stays(*peer));
     }
 
-    /// Reports what moved in our own `seen` since the last call.
-    pub(super) fn send_news(&mut self, cx: &mut Context<impl Tables>, table: TableId) {
+    /// Reports what moved in our own `seen` since the last call. Offers a sync to the `peers` if
+    /// the table has kept reclaimed records.
+    pub(super) fn send_news(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        table: TableId,
+        peers: impl Iterator<Item = Incarnation>,
+    ) {
         let about = cx.me();
         // Taken once for all peers: each was told everything until the last report.
-        let (news, fingerprint) = cx.catalog.with(table, |it| (it.take_news(), it.fingerprint()));
+        let (news, fingerprint, has_kept) =
+            cx.catalog.with(table, |it| (it.take_news(), it.fingerprint(), it.take_kept()));
+        // The offer goes first. The report tells the reclaimer that nothing is to come back.
+        for to in peers.filter(|_| has_kept) {
+            cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
+        }
         for (to, told) in &mut self.told {
             // A table also changes when values expire, or come without all before them.
             if !news.is_empty() || told.fingerprint != fingerprint {

@@ -56,6 +56,17 @@ pub struct HeldView {
     pub apart: bool,
     /// The last preview of a join here, with its time.
     pub preview: Option<(Preview, Millis)>,
+    /// The memory that the merge lacks, if that is why the table is kept apart.
+    pub shortage: Option<Shortage>,
+}
+
+/// The memory that a node lacks to merge a table (rule 19).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shortage {
+    /// True if this node lacks it, and false if the peer does.
+    pub is_here: bool,
+    /// Bytes by which the limit is too low, at least.
+    pub bytes: u64,
 }
 
 /// A reason why a node is not ready.

@@ -11,6 +11,8 @@ mod expiry;
 mod horizon;
 mod owners;
 mod precedence;
+mod reclaimed;
+mod reclaiming;
 mod tombstones;
 mod write;
 
@@ -19,6 +21,8 @@ pub use delta::{Delta, Discarded};
 use expiry::Expiring;
 pub use expiry::{End, Sweep};
 use horizon::Horizon;
+pub use reclaimed::Reclaimed;
+pub use reclaiming::Reclaimer;
 pub use write::Written;
 
 use crate::clock::{Clock, Dot, Origins, VersionVector};
@@ -41,6 +45,7 @@ pub struct Replica<S> {
     store: S,
     clock: Clock,
     origins: Origins,
+    reclaimed: Reclaimed,
     tombstones: Tombstones,
     owners: Owners,
     precedence: Precedence,
@@ -74,6 +79,7 @@ impl<S: Store> Replica<S> {
             store,
             clock: Clock::default(),
             origins: Origins::default(),
+            reclaimed: Reclaimed::default(),
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
@@ -264,9 +270,9 @@ impl<S: Store> Replica<S> {
         self.claims
     }
 
-    /// Adds to the causal context that `dot`, which is not live here, was removed.
-    pub fn remember_removed(&mut self, dot: Dot) {
-        self.origins.remember_removed(dot);
+    /// Has the node look at the table at its next tick.
+    pub fn stir(&mut self) {
+        self.stirred = true;
     }
 
     /// Returns the components of `seen` that moved since the last call.
@@ -342,8 +348,12 @@ impl<S: Store> Replica<S> {
     ///
     /// `exact` says that `replaces` are exactly the dots that the writer of `new` superseded.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
+        self.admit(key, replaces, new.filter(|event| !self.origins.refuses(event.dot)), exact);
+    }
+
+    /// Does the same as [`Replica::merge`] for a `new` event whose dot is not dead.
+    fn admit(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.delta.clear();
-        let new = new.filter(|event| !self.origins.refuses(event.dot));
         // A tombstone outlasts its owner, because older writes may still be on their way.
         let value = new.filter(|event| event.value.is_some());
         let banned = value.filter(|event| self.owners.refuses(event.owner()));
@@ -384,6 +394,7 @@ impl<S: Store> Replica<S> {
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
             self.origins.remember_removed(*dot);
+            self.reclaimed.remove(*dot);
         }
         if let (Some(by), Some(event)) = (&beaten_by, put) {
             // The event that arrived is the older one, so rule 7 removes it at once.

@@ -90,7 +90,9 @@ impl<S: Store> Replica<S> {
             }
             // Only the delta has changed so far, so returning leaves the table untouched.
             Change::Delete | Change::Retract if !visible => return None,
+            Change::Reclaim { .. } if meant.is_none() => return None,
             Change::Retract => (None, None, newest),
+            Change::Reclaim { deadline } => (self.reclaims().then_some(deadline), None, None),
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
             Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),
@@ -100,6 +102,9 @@ impl<S: Store> Replica<S> {
         // No need for `merge`: no event of the key has a higher stamp. `seen` advances last,
         // because a dot that is covered and not live counts as dead.
         self.substitute(key, kept, self.precedence.to_keep(event));
+        if event.value.is_none() && event.expires.is_some() {
+            self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
+        }
         self.origins.advance(self.me, event.dot.seq);
         debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
         Some(event)

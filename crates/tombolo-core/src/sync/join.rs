@@ -6,10 +6,12 @@
 
 use super::damage;
 use super::removals::Dead;
+use super::survey::{Growth, Survey};
 use crate::clock::{Dot, VersionVector};
 use crate::content::Content;
-use crate::message::{Chunk, ChunkKey};
+use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::progress::Peers;
+use crate::replica::{Reclaimer, Replica};
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::VecDeque;
@@ -32,7 +34,10 @@ pub struct SyncReport {
 pub(super) struct Join {
     /// True if the response also contains records that this table has, to repair damaged ones.
     repairs: bool,
+    /// `seen` of this table at the request.
+    asked: VersionVector,
     report: SyncReport,
+    pub(super) growth: Growth,
     /// All writes that the response may reflect so far.
     horizon: VersionVector,
     /// The pieces that are not merged yet, the oldest first.
@@ -58,9 +63,12 @@ enum Piece {
     Dead(Vec<Dead>),
 }
 
+/// The responder's `seen` and the end of its response, once that has arrived.
+pub(super) type Ended<'a> = Option<(&'a VersionVector, &'a SyncEnd)>;
+
 impl Join {
-    pub(super) fn new(repairs: bool) -> Join {
-        Join { repairs, ..Join::default() }
+    pub(super) fn new(repairs: bool, asked: VersionVector) -> Join {
+        Join { repairs, asked, ..Join::default() }
     }
 
     pub(super) fn report(&self) -> SyncReport {
@@ -69,6 +77,17 @@ impl Join {
 
     pub(super) fn horizon(&self) -> &VersionVector {
         &self.horizon
+    }
+
+    /// Returns the survey that takes the place of this join, and has the pieces that wait.
+    pub(super) fn survey<S: Store>(&self, replica: &Replica<S>) -> Survey {
+        let mut survey = Survey::after(self.horizon.clone(), self.report.brought > 0);
+        for waiting in &self.waiting {
+            if let Piece::Keys(keys, _) = &waiting.piece {
+                survey.on_keys(replica, keys);
+            }
+        }
+        survey
     }
 
     /// Notes `seen` of the responder at its capture.
@@ -95,10 +114,10 @@ impl Join {
         if room > 0 {
             let bytes = chunk.keys.iter().map(ChunkKey::size).sum();
             self.keep(Piece::Keys(chunk.keys.clone(), seen), bytes);
-            return self.release(content, room);
+            return self.release(content, room, None);
         }
         // A large sync does not pay for copies of its chunks.
-        self.release(content, room);
+        self.release(content, room, None);
         content.replica_mut().run_ahead(self.horizon.iter());
         self.merge_keys(content, &chunk.keys, &seen);
     }
@@ -147,7 +166,12 @@ impl Join {
 
     /// Merges the pieces that need not wait because `seen` covers their writes, or all pieces if
     /// they take more than `room` bytes.
-    pub(super) fn release<S: Store>(&mut self, content: &mut Content<S>, room: usize) {
+    pub(super) fn release<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        room: usize,
+        ended: Ended<'_>,
+    ) {
         let is_large = self.bytes > room;
         while let Some(next) = self.waiting.front()
             && (is_large || content.replica().origins().covers_all(&next.horizon))
@@ -155,25 +179,28 @@ impl Join {
         {
             self.bytes -= bytes;
             content.replica_mut().run_ahead(horizon.iter());
-            self.merge_piece(content, piece);
+            self.merge_piece(content, piece, ended);
         }
     }
 
     /// Merges the pieces that have waited for the end, in the step that makes the table whole.
-    pub(super) fn merge_rest<S: Store>(&mut self, content: &mut Content<S>) {
+    pub(super) fn merge_rest<S: Store>(&mut self, content: &mut Content<S>, ended: Ended<'_>) {
         while let Some(waiting) = self.waiting.pop_front() {
-            self.merge_piece(content, waiting.piece);
+            self.merge_piece(content, waiting.piece, ended);
         }
     }
 
-    fn merge_piece<S: Store>(&mut self, content: &mut Content<S>, piece: Piece) {
+    fn merge_piece<S: Store>(&mut self, content: &mut Content<S>, piece: Piece, ended: Ended<'_>) {
         match piece {
             Piece::Keys(keys, seen) => self.merge_keys(content, &keys, &seen),
             Piece::Dead(found) => {
-                for Dead { key, dot, expires } in found {
+                let (seen, end) = ended.expect("only the end of a response removes events");
+                for dead in found {
                     // An earlier piece may have replaced the event.
-                    self.report.removed += u64::from(content.replica().origins().is_live(dot));
-                    remove(content, &key, dot, expires);
+                    let was_live = content.replica().origins().is_live(dead.dot);
+                    remove(content, &dead, seen, end);
+                    let is_live = content.replica().origins().is_live(dead.dot);
+                    self.report.removed += u64::from(was_live && (dead.expires || !is_live));
                 }
             }
         }
@@ -191,7 +218,7 @@ impl Join {
                 damage::repair(content, found);
             }
             self.report.brought += found.entries.len() as u64;
-            self.report.removed += merge(content, found, seen);
+            self.report.removed += merge(content, found, seen, &self.asked);
         }
         self.report.conflicts +=
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
@@ -203,12 +230,10 @@ pub(super) fn claim<S: Store>(
     content: &mut Content<S>,
     peers: &mut Peers,
     seen: &VersionVector,
-    removed_ahead: Vec<Dot>,
+    end: &SyncEnd,
 ) {
     let replica = content.replica_mut();
-    for dot in removed_ahead {
-        replica.remember_removed(dot);
-    }
+    replica.adopt_removals(seen, end);
     // Rule 4d: `seen` moves last, when nothing is left to remove.
     let me = replica.me();
     // Skip this node's own component: only local writes advance it.
@@ -220,7 +245,12 @@ pub(super) fn claim<S: Store>(
 
 /// Merges one key of a chunk. An event is removed here if the responder has seen it and does not
 /// list it as live. Returns the number of removed events.
-fn merge<S: Store>(content: &mut Content<S>, found: &ChunkKey, seen: &VersionVector) -> u64 {
+fn merge<S: Store>(
+    content: &mut Content<S>,
+    found: &ChunkKey,
+    seen: &VersionVector,
+    asked: &VersionVector,
+) -> u64 {
     let mut dead = Vec::new();
     content.replica().store().entries(&found.key, &mut |entry| {
         if seen.covers(entry.dot) && !found.lists(entry.dot) {
@@ -230,13 +260,25 @@ fn merge<S: Store>(content: &mut Content<S>, found: &ChunkKey, seen: &VersionVec
     // Remove the dead dots together with each new entry, so that readers never find the key empty.
     // Removing a dot twice does no harm.
     for entry in &found.entries {
+        if content.replica().reclaimed().contains(entry.dot) {
+            content.restore(&found.key, entry.as_ref(), asked);
+        }
         content.merge(&found.key, &dead, Some(entry.as_ref()));
     }
     dead.len() as u64
 }
 
-fn remove<S: Store>(content: &mut Content<S>, key: &[u8], dot: Dot, expires: bool) {
-    if expires {
+/// Removes an event that is dead or reclaimed at the responder, which has `seen`.
+pub(super) fn remove<S: Store>(
+    content: &mut Content<S>,
+    dead: &Dead,
+    seen: &VersionVector,
+    end: &SyncEnd,
+) {
+    let Dead { ref key, dot, expires, .. } = *dead;
+    if dot.is_in(&end.reclaimed) {
+        content.reclaim(key, dot, content.replica().time(), Reclaimer::Answerer(seen, end));
+    } else if expires {
         // The value may have expired at the responder. Expire it here too, so that a tombstone
         // keeps older values from reappearing.
         content.expire(key, dot);

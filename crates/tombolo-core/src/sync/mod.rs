@@ -1,8 +1,8 @@
 //! Anti-entropy: a sync brings one node the writes that another node has (rule 4).
 //!
 //! The asker sends a request, and the responder streams a response. The request chooses a sink for
-//! the response: [`join`] merges it, [`preview`] only counts what a join would change, and
-//! [`overriding`] collects the writes that the other island made alone.
+//! the response: [`join`] merges it, [`preview`] only counts what a join would change, [`survey`]
+//! measures its memory, and [`overriding`] collects the writes that the other island made alone.
 
 mod damage;
 mod join;
@@ -11,9 +11,11 @@ mod preview;
 mod removals;
 mod request;
 mod response;
+mod survey;
 
 pub use join::SyncReport;
 pub use overriding::ExclusiveWrite;
 pub use preview::Preview;
 pub use request::{Aim, Checkpoint, Finished, SyncProgress, Syncs};
 pub use response::{Answered, Responses};
+pub use survey::{MemoryUse, Need};

@@ -1,7 +1,9 @@
 //! The removals at the end of a response (rule 4d).
 
+use super::survey::OVERHEAD;
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
-use crate::message::{LiveSet, OpRef};
+use crate::entry::EntryRef;
+use crate::message::{OpRef, SyncEnd};
 use crate::replica::Replica;
 use crate::store::Store;
 use alloc::boxed::Box;
@@ -12,9 +14,8 @@ const LAST_AT_ONCE: usize = 1_024;
 
 /// The search for events that are live here and dead at the responder, in steps of a walk.
 pub(super) struct Removals {
-    /// The live dots of the responder at the start of its response (the capture).
-    live: Vec<LiveSet>,
-    removed_ahead: Vec<Dot>,
+    /// The dots of the responder at the start of its response (the capture).
+    end: SyncEnd,
     /// The dead dots that the walk has not found yet.
     dead: Dots,
     /// The dead dots that the walk has found. They stay live while their removal waits.
@@ -25,24 +26,31 @@ pub(super) struct Removals {
     next: Option<u64>,
 }
 
-/// An event that is dead at the responder.
+/// An event that is dead or reclaimed at the responder.
 pub(super) struct Dead {
     pub(super) key: Box<[u8]>,
     pub(super) dot: Dot,
     /// True if the event has an expiry.
     pub(super) expires: bool,
+    /// Memory that its removal frees, at least.
+    pub(super) bytes: usize,
+}
+
+impl Dead {
+    fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
+        let bytes = key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD;
+        Dead { key: key.into(), dot: entry.dot, expires: entry.expires.is_some(), bytes }
+    }
 }
 
 impl Removals {
-    pub(super) fn new(live: Vec<LiveSet>, removed_ahead: Vec<Dot>) -> Removals {
-        Removals {
-            live,
-            removed_ahead,
-            dead: Dots::new(),
-            found: Dots::new(),
-            last: Vec::new(),
-            next: Some(0),
-        }
+    pub(super) fn new(end: SyncEnd) -> Removals {
+        Removals { end, dead: Dots::new(), found: Dots::new(), last: Vec::new(), next: Some(0) }
+    }
+
+    /// Begins the search again.
+    pub(super) fn restart(&mut self) {
+        *self = Removals::new(core::mem::take(&mut self.end));
     }
 
     /// Returns true once the first step was done.
@@ -50,19 +58,16 @@ impl Removals {
         self.next != Some(0)
     }
 
-    /// The responder's removed-ahead dots.
-    pub(super) fn into_removed_ahead(self) -> Vec<Dot> {
-        self.removed_ahead
+    /// The last message of the response.
+    pub(super) fn end(&self) -> &SyncEnd {
+        &self.end
     }
 
-    /// Returns the value that `op` writes, if that value is dead at the responder.
+    /// Returns the value that `op` writes, if that value is dead or reclaimed at the responder.
     pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
         let dot = op.entry.dot;
-        let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
-        let is_dead = seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
-            || self.removed_ahead.contains(&dot);
-        let expires = op.entry.expires.is_some();
-        (is_dead && op.entry.value.is_some()).then(|| Dead { key: op.key.into(), dot, expires })
+        let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);
+        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry))
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -102,7 +107,7 @@ impl Removals {
     fn search<S: Store>(&self, seen: &VersionVector, replica: &Replica<S>) -> Dots {
         let origins = replica.origins();
         let mut dead = Dots::new();
-        for theirs in &self.live {
+        for theirs in &self.end.live {
             let Some(mine) = origins.live(theirs.origin) else {
                 continue;
             };
@@ -113,7 +118,7 @@ impl Removals {
                 dead.insert(theirs.origin, gone);
             }
         }
-        for dot in &self.removed_ahead {
+        for dot in &self.end.removed_ahead {
             if origins.is_live(*dot) {
                 dead.entry(dot.origin).or_default().insert(dot.seq);
             }
@@ -138,7 +143,7 @@ impl Removals {
         *next = replica.store().walk(from, &mut |key, entry| {
             let dot = entry.dot;
             if dead.get(&dot.origin).is_some_and(|dead| dead.contains(dot.seq)) {
-                found.push(Dead { key: key.into(), dot, expires: entry.expires.is_some() });
+                found.push(Dead::of(key, &entry));
             }
         });
         for Dead { dot, .. } in &found {

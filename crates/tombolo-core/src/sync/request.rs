@@ -5,11 +5,12 @@ use super::join::{self, Join, SyncReport};
 use super::overriding::{ExclusiveWrite, Overriding};
 use super::preview::{Preview, Previewing};
 use super::removals::Removals;
-use crate::clock::{Dot, VersionVector, digest_part};
+use super::survey::{MemoryUse, Need, Survey};
+use crate::clock::{Dot, Dots, VersionVector, digest_part};
 use crate::content::Content;
 use crate::entry::Entry;
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, LiveSet, OpRef, Purpose, Rest, SyncBody};
+use crate::message::{Ask, Begin, Chunk, OpRef, Purpose, Rest, SyncBody, SyncEnd};
 use crate::progress::Peers;
 use crate::replica::Written;
 use crate::stability::Stability;
@@ -37,6 +38,8 @@ pub enum Aim {
     Look,
     /// Find the writes that only the peer's island made, so that this island can override them.
     Override,
+    /// Find the memory that a join would need.
+    Survey,
 }
 
 impl Aim {
@@ -44,7 +47,7 @@ impl Aim {
         match self {
             Aim::Join => Purpose::Join,
             Aim::Fill { index, of } => Purpose::Fill { index, of },
-            Aim::Look | Aim::Override => Purpose::Look,
+            Aim::Look | Aim::Override | Aim::Survey => Purpose::Look,
         }
     }
 }
@@ -97,12 +100,19 @@ pub enum Finished {
     Exclusive(Vec<ExclusiveWrite>),
     /// All exclusive writes and deletes of the peer were returned.
     Overridden,
+    /// The response was measured and not merged. Abandon the sync, or
+    /// [prune](crate::Table::prune) (rule 19).
+    Surveyed(Need),
+    /// The records that are dead at the peer were removed. The join must be requested again.
+    Pruned,
 }
 
 /// The syncs that a table requested, by peer.
 #[derive(Default)]
 pub struct Syncs {
     open: BTreeMap<Incarnation, Open>,
+    /// The peers that may hold reclaimed records, and were not asked since that became known.
+    offers: BTreeSet<Incarnation>,
     last_session: u64,
     damage: Damage,
     overriding: Overriding,
@@ -129,6 +139,7 @@ enum Sink {
     Join(Join),
     Fill(Join),
     Preview(Previewing),
+    Survey(Survey),
     /// Finds writes to override. The state is in [`Overriding`], because it outlives a single sync.
     Override,
 }
@@ -151,15 +162,20 @@ impl Syncs {
         assert!(!matches!(aim, Aim::Fill { index, of } if index >= of), "{aim:?} names no part");
         // Use a new session number, so that late messages of an earlier response are recognised.
         self.last_session += 1;
+        if aim == Aim::Join {
+            self.offers.remove(&peer);
+        }
         let replica = content.replica();
         let damaged = match aim {
             Aim::Join => self.damage.take(peer, stability.difference(peer, replica)),
             _ => BTreeSet::new(),
         };
+        let seen = replica.origins().seen_vector();
         let sink = match aim {
-            Aim::Join => Sink::Join(Join::new(!damaged.is_empty())),
-            Aim::Fill { .. } => Sink::Fill(Join::new(false)),
+            Aim::Join => Sink::Join(Join::new(!damaged.is_empty(), seen.clone())),
+            Aim::Fill { .. } => Sink::Fill(Join::default()),
             Aim::Look => Sink::Preview(Previewing::default()),
+            Aim::Survey => Sink::Survey(Survey::default()),
             Aim::Override => {
                 self.overriding.begin(peer, replica.origins().seen(peer));
                 Sink::Override
@@ -171,10 +187,9 @@ impl Syncs {
         let whole: BTreeSet<u8> = parts.chain(whole).collect();
         // The request omits the damaged origins, so that the responder sends all of their events
         // again.
-        let seen = replica.origins().seen_vector();
         let asked: VersionVector =
             seen.iter().filter(|(origin, _)| !damaged.contains(origin)).collect();
-        let ask = ask(content, stability, peer, &asked, whole.into_iter().collect(), aim.purpose());
+        let ask = ask(content, stability, peer, &asked, whole.into_iter().collect(), aim);
         let open = Open {
             session: self.last_session,
             aim,
@@ -187,6 +202,21 @@ impl Syncs {
         };
         self.open.insert(peer, open);
         (self.last_session, SyncBody::Ask(ask))
+    }
+
+    /// Notes that a sync with `peer` is due, even if one is open (rule 18).
+    pub fn on_offer(&mut self, peer: Incarnation) {
+        self.offers.insert(peer);
+    }
+
+    /// Returns true if `peer` has offered a sync that was not requested yet.
+    pub fn has_offer(&self, peer: Incarnation) -> bool {
+        self.offers.contains(&peer)
+    }
+
+    /// Returns true if no sync is open or offered.
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.offers.is_empty()
     }
 
     /// The number of the last session.
@@ -243,6 +273,7 @@ impl Syncs {
     /// Forgets `peer`, whose link is gone.
     pub fn forget(&mut self, peer: Incarnation) {
         self.open.remove(&peer);
+        self.offers.remove(&peer);
         self.overriding.forget(peer);
         self.damage.forget(peer);
     }
@@ -266,6 +297,36 @@ impl Syncs {
         Some(seen)
     }
 
+    /// Turns the join with `peer` into a survey, if `chunk` or the rest of the response does not
+    /// fit `memory`. Of a join that `is_admitted`, only the chunk must fit.
+    pub fn check_room<S: Store>(
+        &mut self,
+        content: &Content<S>,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) {
+        let open = self.open.get_mut(&peer).filter(|open| open.session == session);
+        let Some(Open { sink, progress, .. }) = open else { return };
+        let Sink::Join(join) = sink else { return };
+        let later = progress.expected.saturating_sub(progress.received + chunk.entries());
+        let replica = content.replica();
+        if chunk.entries() > 0 && !join.growth.allows(replica, (chunk, later), memory, is_admitted)
+        {
+            *sink = Sink::Survey(join.survey(replica));
+        }
+    }
+
+    /// Makes the complete survey of `peer` remove the records that are dead there.
+    pub fn prune<S: Store>(&mut self, content: &mut Content<S>, peer: Incarnation) {
+        if let Some(Open { sink: Sink::Survey(survey), removals: Some(removals), .. }) =
+            self.open.get_mut(&peer)
+        {
+            survey.prune(content, removals);
+        }
+    }
+
     /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them. A
     /// join keeps up to `room` bytes from the readers.
     pub fn on_chunk<S: Store>(
@@ -282,8 +343,7 @@ impl Syncs {
             return Vec::new();
         };
         open.heard = now;
-        open.progress.received +=
-            chunk.keys.iter().map(|key| key.entries.len() as u64).sum::<u64>();
+        open.progress.received += chunk.entries();
         // The chunk was read after the capture, and may miss events that died since.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
@@ -291,6 +351,7 @@ impl Syncs {
             Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
             Sink::Fill(join) => join.on_chunk(content, chunk, seen, 0),
             Sink::Preview(preview) => preview.on_chunk(content.replica(), chunk, &seen),
+            Sink::Survey(survey) => survey.on_chunk(content.replica(), chunk),
             Sink::Override => return self.overriding.on_chunk(content, chunk),
         }
         Vec::new()
@@ -303,7 +364,7 @@ impl Syncs {
         content: &Content<S>,
         peer: Incarnation,
         session: u64,
-        (live, removed_ahead): (Vec<LiveSet>, Vec<Dot>),
+        end: SyncEnd,
         now: Millis,
     ) {
         let Some(open) = self.open.get_mut(&peer).filter(|open| open.session == session) else {
@@ -311,9 +372,9 @@ impl Syncs {
         };
         open.heard = now;
         if let (Some(seen), Aim::Join) = (&open.seen, open.aim) {
-            self.damage.search(peer, &open.asked, seen, &live, content.replica());
+            self.damage.search(peer, &open.asked, seen, &end.live, content.replica());
         }
-        open.removals = Some(Removals::new(live, removed_ahead));
+        open.removals = Some(Removals::new(end));
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.
@@ -339,10 +400,10 @@ impl Syncs {
             // nor advance `seen`.
             Sink::Fill(_) => {}
             Sink::Join(join) => {
-                join.release(content, room);
+                join.release(content, room, Some((seen, removals.end())));
                 if let Some(dead) = removals.step(seen, content.replica(), true) {
                     join.keep_dead(dead);
-                    join.release(content, room);
+                    join.release(content, room, Some((seen, removals.end())));
                     return Finished::Walked;
                 }
                 if join.on_end(content, seen, room) {
@@ -350,9 +411,19 @@ impl Syncs {
                 }
             }
             Sink::Preview(preview) => {
-                if let Some(dead) = removals.step(seen, content.replica(), false) {
+                if let Some(mut dead) = removals.step(seen, content.replica(), false) {
+                    // A join deletes nothing that only has expired there.
+                    dead.retain(|dead| !dead.dot.is_in(&removals.end().reclaimed));
                     preview.on_dead(content.replica(), &dead);
                     return Finished::Walked;
+                }
+            }
+            Sink::Survey(survey) => {
+                if survey.step(content, seen, removals) {
+                    return Finished::Walked;
+                }
+                if !survey.is_pruning() {
+                    return Finished::Surveyed(survey.need(content.replica(), seen));
                 }
             }
             Sink::Override => {
@@ -410,13 +481,17 @@ impl Syncs {
         match open.sink {
             Sink::Fill(join) => Finished::Filled(join.report()),
             Sink::Join(mut join) => {
-                join.merge_rest(content);
-                let removed_ahead = open.removals.map_or(Vec::new(), Removals::into_removed_ahead);
-                // `seen` is present: `finish_step` has checked it.
-                join::claim(content, peers, &open.seen.unwrap_or_default(), removed_ahead);
+                // Both are present: `finish_step` has checked that.
+                if let Some((seen, end)) =
+                    open.seen.as_ref().zip(open.removals.as_ref().map(Removals::end))
+                {
+                    join.merge_rest(content, Some((seen, end)));
+                    join::claim(content, peers, seen, end);
+                }
                 Finished::Complete(join.report())
             }
             Sink::Preview(preview) => Finished::Looked(preview.into_preview()),
+            Sink::Survey(_) => Finished::Pruned,
             Sink::Override => {
                 self.overriding.end(peer);
                 Finished::Overridden
@@ -451,15 +526,21 @@ fn ask<S: Store>(
     peer: Incarnation,
     asked: &VersionVector,
     whole: Vec<u8>,
-    purpose: Purpose,
+    aim: Aim,
 ) -> Ask {
+    let purpose = aim.purpose();
     let replica = content.replica();
     let origins = replica.origins();
     let live_beyond = origins.live_beyond_seen();
     let sums = origins.sums();
+    let reclaimed = if matches!(aim, Aim::Join | Aim::Survey) {
+        replica.reclaimed().to_dots()
+    } else {
+        Dots::new()
+    };
     // The digest takes 2 KiB, which only pays off with many origins.
     if origins.len() <= ORIGINS_NAMED {
-        return Ask { seen: asked.clone(), rest: None, live_beyond, sums, purpose };
+        return Ask { seen: asked.clone(), rest: None, live_beyond, sums, reclaimed, purpose };
     }
     // Name the origins whose state may still change. All others are gone for good, and usually
     // equal on both sides.
@@ -478,5 +559,5 @@ fn ask<S: Store>(
     let mut named_sums = sums;
     named_sums.retain(|origin, _| seen.reach(*origin) > 0);
     let rest = Some(Rest { whole, sums: digest });
-    Ask { seen, rest, live_beyond, sums: named_sums, purpose }
+    Ask { seen, rest, live_beyond, sums: named_sums, reclaimed, purpose }
 }

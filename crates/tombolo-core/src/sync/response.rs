@@ -4,8 +4,10 @@ use crate::clock::{DotSet, Dots, VersionVector, digest_part};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, part_of};
-use crate::replica::Replica;
+use crate::message::{
+    Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, SyncEnd, part_of,
+};
+use crate::replica::{Reclaimer, Replica};
 use crate::store::Store;
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -44,6 +46,7 @@ struct Response {
 struct Context {
     seen: VersionVector,
     live_beyond: Dots,
+    reclaimed: Dots,
 }
 
 /// Result of one step of a response.
@@ -82,7 +85,7 @@ impl Responses {
     ) -> SyncBody {
         self.0.remove(&peer);
         let replica = content.replica();
-        let Ask { mut seen, rest, live_beyond, mut sums, purpose } = ask;
+        let Ask { mut seen, rest, live_beyond, mut sums, reclaimed, purpose } = ask;
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
@@ -94,18 +97,19 @@ impl Responses {
             complete(replica, peer, &rest, &mut seen, &mut sums);
         }
         let mine = replica.origins().seen_vector();
+        let mut asker = Context { seen, live_beyond, reclaimed };
         // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
         // remove a value that was overwritten behind the walk, and lack the newer one.
-        let done = match purpose {
+        let done = SyncBody::Done(match purpose {
             // A partial filling neither removes entries nor advances `seen`, so it needs no live
             // dots.
-            Purpose::Fill { .. } => SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() },
-            Purpose::Join | Purpose::Look => SyncBody::Done {
-                live: live_sets(replica, &mine, &seen, &sums),
+            Purpose::Fill { .. } => SyncEnd::default(),
+            Purpose::Join | Purpose::Look => SyncEnd {
+                live: live_sets(replica, &mine, &asker, &sums),
                 removed_ahead: replica.origins().removed_ahead(),
+                reclaimed: replica.reclaimed().to_dots(),
             },
-        };
-        let mut asker = Context { seen, live_beyond };
+        });
         let lacking = match purpose {
             // An estimate is enough: the parts are of nearly equal size.
             Purpose::Fill { of, .. } => lacking(replica, &asker).div_ceil(u64::from(of)),
@@ -157,7 +161,7 @@ impl Responses {
             response.note_end_of_reads(content.replica());
             chunk
         } else if let Some(from) = response.next {
-            response.walk(content.replica().store(), from);
+            response.walk(content.replica(), from);
             response.note_end_of_reads(content.replica());
             None
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
@@ -195,16 +199,16 @@ impl Response {
 
     /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
     /// lacks.
-    fn walk<S: Store>(&mut self, store: &S, from: u64) {
+    fn walk<S: Store>(&mut self, replica: &Replica<S>, from: u64) {
         let Response { asker, todo, purpose, .. } = self;
         let is_wanted = |key: &[u8]| match *purpose {
             Purpose::Fill { index, of } => part_of(key, of) == index,
             Purpose::Join | Purpose::Look => true,
         };
-        self.next = store.walk(from, &mut |key, entry| {
+        self.next = replica.store().walk(from, &mut |key, entry| {
             // The entries of one key are visited one after the other.
             let is_new = todo.last().is_none_or(|last| **last != *key);
-            if is_new && asker.lacks(&entry) && is_wanted(key) {
+            if is_new && asker.lacks(replica, key, &entry) && is_wanted(key) {
                 todo.push(key.into());
             }
         });
@@ -216,14 +220,15 @@ impl Response {
     /// Events newer than the capture are included. A captured event may have been overwritten
     /// since, and then only the newer one can replace it.
     fn keys_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
-        let store = content.replica().store();
+        let replica = content.replica();
         let mut chunk = Chunk::default();
         let mut bytes = 0;
         while bytes < most {
             let Some(key) = self.todo.pop() else { break };
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
-            let found = read(store, &self.asker, &key);
+            let found = read(replica, &self.asker, &key);
+            chunk.keys.extend(self.lifetime_before(replica, &found));
             if found.entries.len() > 1 && found.size() > SIBLINGS {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
@@ -247,6 +252,19 @@ impl Response {
         Some(chunk)
     }
 
+    /// The lifetime of a member that the asker has reclaimed, if it lacks that too. Without the
+    /// lifetime it would not take the member back.
+    fn lifetime_before<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        member: &ChunkKey,
+    ) -> Option<ChunkKey> {
+        member.entries.iter().find(|entry| entry.dot.is_in(&self.asker.reclaimed))?;
+        let lifetime = read(replica, &self.asker, &replica.store().lifetime_of(&member.key)?);
+        self.asker.gets(&lifetime);
+        (!lifetime.entries.is_empty()).then_some(lifetime)
+    }
+
     /// Notes the horizon of the table, if its last key has just been read. A value that was deleted
     /// ahead of the walk is in no chunk, so the response reflects that delete as well.
     fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
@@ -268,16 +286,19 @@ impl Response {
 }
 
 impl Context {
-    fn lacks(&self, entry: &EntryRef<'_>) -> bool {
+    fn lacks<S: Store>(&self, replica: &Replica<S>, key: &[u8], entry: &EntryRef<'_>) -> bool {
         let dot = entry.dot;
-        !self.seen.covers(dot)
-            && !self.live_beyond.get(&dot.origin).is_some_and(|live| live.contains(dot.seq))
+        if dot.is_in(&self.reclaimed) {
+            return replica.keeps(key, entry, replica.time(), Reclaimer::Asker(&self.seen));
+        }
+        !self.seen.covers(dot) && !dot.is_in(&self.live_beyond)
     }
 
     /// Counts the entries of `sent` as known to the asker, so that later reads skip them.
     fn gets(&mut self, sent: &ChunkKey) {
         for Entry { dot, .. } in &sent.entries {
             self.live_beyond.entry(dot.origin).or_default().insert(dot.seq);
+            self.reclaimed.get_mut(&dot.origin).map(|dots| dots.remove(dot.seq));
         }
     }
 }
@@ -285,16 +306,16 @@ impl Context {
 /// The clear markers that the asker lacks. The capture lists the members that they hide as live,
 /// and a marker may be gone before the walk reaches it, without a write that would tell the asker.
 fn markers_for<S: Store>(replica: &Replica<S>, asker: &mut Context) -> Vec<ChunkKey> {
-    let markers = replica.clear_markers().iter().map(|key| read(replica.store(), asker, key));
+    let markers = replica.clear_markers().iter().map(|key| read(replica, asker, key));
     let lacking: Vec<ChunkKey> = markers.filter(|found| !found.entries.is_empty()).collect();
     lacking.iter().for_each(|marker| asker.gets(marker));
     lacking
 }
 
 /// The current content of `key`: the entries that the asker lacks, and the dots of the others.
-fn read<S: Store>(store: &S, asker: &Context, key: &[u8]) -> ChunkKey {
+fn read<S: Store>(replica: &Replica<S>, asker: &Context, key: &[u8]) -> ChunkKey {
     let mut found = ChunkKey { key: key.into(), others: Vec::new(), entries: Vec::new() };
-    store.entries(key, &mut |entry| match asker.lacks(&entry) {
+    replica.store().entries(key, &mut |entry| match asker.lacks(replica, key, &entry) {
         true => found.entries.push(entry.to_entry()),
         false => found.others.push(entry.dot),
     });
@@ -337,17 +358,20 @@ fn complete<S: Store>(
     }
 }
 
-/// The live dots of each origin whose `seen` or checksum differs from the asker's.
+/// The live dots of each origin whose `seen` or checksum differs from the asker's. The asker
+/// must also learn which of its reclaimed dots are dead.
 fn live_sets<S: Store>(
     replica: &Replica<S>,
     mine: &VersionVector,
-    theirs: &VersionVector,
+    asker: &Context,
     sums: &BTreeMap<Incarnation, u64>,
 ) -> Vec<LiveSet> {
     let origins = replica.origins();
     let differs = |origin: &Incarnation| {
         let sum = sums.get(origin).copied().unwrap_or(0);
-        theirs.reach(*origin) != mine.reach(*origin) || sum != origins.sum(*origin)
+        asker.seen.reach(*origin) != mine.reach(*origin)
+            || sum != origins.sum(*origin)
+            || asker.reclaimed.contains_key(origin)
     };
     let live = |origin| LiveSet { origin, live: live_but_expired(replica, origin) };
     origins.iter().filter(differs).map(live).collect()
@@ -363,11 +387,13 @@ fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotS
     live
 }
 
-/// Number of entries that the asker lacks.
+/// Number of entries that the asker lacks, or may want back.
 fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
     let count = |origin: Incarnation| {
         let new = replica.origins().live_above(origin, asker.seen.reach(origin));
+        let held = |dots: &DotSet| Some(replica.origins().live(origin)?.intersection_len(dots));
         asker.live_beyond.get(&origin).map_or(new.len(), |known| new.difference_len(known))
+            + asker.reclaimed.get(&origin).and_then(held).unwrap_or(0)
     };
     replica.origins().iter().map(count).sum()
 }

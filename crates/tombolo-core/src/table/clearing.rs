@@ -1,6 +1,7 @@
 //! Clear markers: single records that delete many others (rule 15).
 
 use super::Table;
+use crate::budgets::Budget;
 use crate::clock::Dot;
 use crate::store::Store;
 use alloc::boxed::Box;
@@ -47,6 +48,8 @@ impl<S: Store> Table<S> {
             });
         }
         for (key, dot) in done {
+            let is_early = dot.seq > self.stable(dot.origin);
+            self.overruns.add(Budget::Markers, is_early.into());
             self.content.merge(&key, &[dot], None);
         }
     }

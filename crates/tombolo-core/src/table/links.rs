@@ -33,6 +33,7 @@ impl<S: Store> Table<S> {
     /// Forgets the state of the link to `peer`, which is gone. Events and reports that arrived
     /// stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
+        self.content.replica_mut().reclaimed_mut().disturb();
         self.peers.detach(peer);
         self.early.forget(peer);
         self.responses.close(peer);
@@ -111,9 +112,24 @@ impl<S: Store> Table<S> {
     /// Sets the other members of the cluster. Only stability depends on them.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
         // No member can send a strict table an older write.
-        if !self.is_strict {
+        if !self.is_strict && others != *self.members() {
+            self.content.replica_mut().reclaimed_mut().disturb();
             self.stability.set_members(others);
         }
+    }
+
+    /// The other members of the cluster.
+    pub fn members(&self) -> &BTreeSet<Incarnation> {
+        self.stability.members()
+    }
+
+    /// Returns true if a counted report of `member` covers `writes`. This node then has all that
+    /// the member wrote before it had them (rule 6).
+    pub fn is_confirmed_by(&self, member: Incarnation, writes: &VersionVector) -> bool {
+        let replica = self.content.replica();
+        writes.iter().all(|(origin, seq)| {
+            seq <= self.stability.stable_among(|it| it == member, origin, replica)
+        })
     }
 
     /// Sets the roster of the cluster, which the table only keeps for its writers.
@@ -160,8 +176,10 @@ impl<S: Store> Table<S> {
         }
         // A report also counts as an acknowledgement of our ops.
         let held = changes.reach(me).min(self.last_written());
-        if let Some(progress) = self.peers.get_mut(about) {
-            progress.on_held(held);
+        match self.peers.get_mut(about) {
+            Some(progress) => progress.on_held(held),
+            // The member gets writes through other nodes, and no link here breaks when that ends.
+            None => self.content.replica_mut().reclaimed_mut().disturb(),
         }
         let replica = self.content.replica();
         self.stability.on_report(about, changes, fingerprint, replica, now);

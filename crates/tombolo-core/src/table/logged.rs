@@ -53,6 +53,11 @@ impl<S: Store> Table<S> {
                     expires
                 }
                 Change::Delete | Change::Retract => None,
+                // No other node can have renewed the record, so its dot need not be kept.
+                Change::Reclaim { deadline } => {
+                    self.content.prepare_reclaim(key, deadline);
+                    None
+                }
             };
             let entry = EntryRef { dot, stamp, mark, expires, value: change.value() };
             self.replace_logged(key, entry.value.map(|_| entry));

@@ -15,6 +15,7 @@ pub use arrivals::Arrival;
 pub use logged::Installed;
 pub use snapshot::Replayed;
 
+use crate::budgets::Overruns;
 use crate::conflict::Conflicts;
 use crate::content::Content;
 use crate::declaration::{Declaration, Epochs};
@@ -52,6 +53,9 @@ pub struct Limits {
     pub step: usize,
     /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
     pub waiting_bytes: usize,
+    /// Number of rounds of the upkeep for which a reclaimed dot is remembered at least (rule 18).
+    /// Unlike a time, rounds do not pass while the process is frozen.
+    pub reclaimed_rounds: usize,
     /// Largest difference that is applied in one step, in bytes of memory: of the ops that wait,
     /// and of each sync. With a larger one the table is catching up (rule 16).
     pub one_step_bytes: usize,
@@ -67,6 +71,7 @@ impl Default for Limits {
             feed_bytes: 4 << 20,
             step: 256,
             waiting_bytes: 2 << 20,
+            reclaimed_rounds: 300,
             one_step_bytes: 8 << 20,
         }
     }
@@ -83,6 +88,7 @@ pub struct Table<S> {
     syncs: Syncs,
     responses: Responses,
     upkeep: Upkeep,
+    overruns: Overruns,
     limits: Limits,
     is_strict: bool,
     is_open: bool,
@@ -111,6 +117,7 @@ impl<S: Store> Table<S> {
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
+            overruns: Overruns::default(),
             // The time of a log is the same on all nodes.
             limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },
             is_strict,

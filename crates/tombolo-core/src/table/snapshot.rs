@@ -6,7 +6,7 @@
 
 use super::Table;
 use crate::id::Incarnation;
-use crate::message::{Begin, Chunk, SyncBody};
+use crate::message::{Begin, Chunk, SyncBody, SyncEnd};
 use crate::store::Store;
 use crate::sync::{Aim, Finished, SyncReport};
 use crate::time::Millis;
@@ -50,7 +50,9 @@ impl<S: Store> Table<S> {
             next = after;
         }
         // Live dots tell an asker what to remove, and a replay finds an empty table.
-        (opening, SyncBody::Done { live: Vec::new(), removed_ahead: origins.removed_ahead() })
+        let removed_ahead = origins.removed_ahead();
+        let reclaimed = self.reclaimed().to_dots();
+        (opening, SyncBody::Done(SyncEnd { live: Vec::new(), removed_ahead, reclaimed }))
     }
 
     /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.
@@ -69,9 +71,9 @@ impl<S: Store> Table<S> {
                 self.on_chunk(RECORD, session, &chunk, now);
                 Replayed::More
             }
-            SyncBody::Done { live, removed_ahead } if is_open => {
+            SyncBody::Done(end) if is_open => {
                 // No client uses the table yet, so all steps of the final phase run at once.
-                self.on_done(RECORD, session, live, removed_ahead, now);
+                self.on_done(RECORD, session, end, now);
                 loop {
                     match self.finish_step(RECORD) {
                         Finished::Walked => {}

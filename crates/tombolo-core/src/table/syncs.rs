@@ -2,11 +2,11 @@
 //! peers.
 
 use super::Table;
-use crate::clock::Dot;
+use crate::content::Kept;
 use crate::id::Incarnation;
-use crate::message::{Ask, Begin, Chunk, LiveSet, SyncBody};
+use crate::message::{Ask, Begin, Chunk, SyncBody, SyncEnd};
 use crate::store::Store;
-use crate::sync::{Aim, Answered, Checkpoint, ExclusiveWrite, Finished, SyncProgress};
+use crate::sync::{Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, SyncProgress};
 use crate::time::Millis;
 use alloc::vec::Vec;
 
@@ -23,6 +23,7 @@ impl<S: Store> Table<S> {
         whole: Vec<u8>,
         now: Millis,
     ) -> (u64, SyncBody) {
+        self.content.replica_mut().reclaimed_mut().disturb();
         self.syncs.request(&self.content, &self.stability, peer, aim, whole, now)
     }
 
@@ -80,6 +81,24 @@ impl<S: Store> Table<S> {
         }
     }
 
+    /// Makes the join with `peer` only measure its response from `chunk` on, unless that fits
+    /// `memory`: all the rest, or only the chunk if the join `is_admitted` (rule 19).
+    pub fn check_room(
+        &mut self,
+        (peer, session): (Incarnation, u64),
+        chunk: &Chunk,
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) {
+        self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted);
+    }
+
+    /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,
+    /// unless it has new entries for their keys.
+    pub fn prune(&mut self, peer: Incarnation) {
+        self.syncs.prune(&mut self.content, peer);
+    }
+
     /// Takes in a chunk of a response. Returns exclusive writes, if the sync is to find them.
     pub fn on_chunk(
         &mut self,
@@ -93,15 +112,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Takes in the last message of a sync response. [`Table::finish_step`] applies the message.
-    pub fn on_done(
-        &mut self,
-        peer: Incarnation,
-        session: u64,
-        live: Vec<LiveSet>,
-        removed_ahead: Vec<Dot>,
-        now: Millis,
-    ) {
-        self.syncs.on_done(&self.content, peer, session, (live, removed_ahead), now);
+    pub fn on_done(&mut self, peer: Incarnation, session: u64, end: SyncEnd, now: Millis) {
+        self.syncs.on_done(&self.content, peer, session, end, now);
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.
@@ -116,6 +128,34 @@ impl<S: Store> Table<S> {
             Finished::Waits => self.finish_at_once(peer),
             finished => finished,
         }
+    }
+
+    /// Returns true if the peers must be offered a sync, because this table has kept or restored a
+    /// reclaimed record since the last call (rule 18).
+    pub(crate) fn take_kept(&mut self) -> bool {
+        let kept = self.content.take_kept();
+        if kept == Kept::OffersAndAsks {
+            self.peers.iter().for_each(|(peer, _)| self.syncs.on_offer(peer));
+        }
+        kept != Kept::Nothing
+    }
+
+    /// Notes that `peer` offers a sync. Even a table without reclaimed dots takes it: it may be
+    /// about to adopt those of a third node.
+    pub(crate) fn on_offer(&mut self, peer: Incarnation) {
+        if self.is_attached(peer) {
+            self.syncs.on_offer(peer);
+        }
+    }
+
+    /// Returns true if a sync with `peer` is due for the sake of reclaimed records.
+    pub(crate) fn has_offer(&self, peer: Incarnation) -> bool {
+        self.syncs.has_offer(peer)
+    }
+
+    /// Returns true if a sync is open or due that may bring reclaimed records back.
+    pub fn may_restore(&self) -> bool {
+        !self.syncs.is_idle() && !self.reclaimed().is_empty()
     }
 
     /// Begins the response to a request of `peer`, and returns its first message. An older response

@@ -1,6 +1,7 @@
 //! Upkeep: the housekeeping of a table, in steps that are short whatever its size.
 
 use super::Table;
+use crate::budgets::Budget;
 use crate::clock::Dot;
 use crate::replica::Sweep;
 use crate::store::Store;
@@ -27,6 +28,8 @@ pub(super) struct Upkeep {
     next: u64,
     /// Number of records that the current round has yet to examine.
     left: usize,
+    /// Number of rounds since the reclaimed dots were last rotated.
+    rounds: usize,
 }
 
 impl<S: Store> Table<S> {
@@ -64,6 +67,7 @@ impl<S: Store> Table<S> {
     pub fn needs_upkeep(&self) -> bool {
         self.content.replica().needs_sweep()
             || self.tombstones() > 0
+            || self.reclaimed().is_aging()
             || self.content.renewals().len() > 0
             || !self.content.replica().clear_markers().is_empty()
             || self.is_turning()
@@ -80,8 +84,31 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
+        self.age_reclaimed();
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
+    }
+
+    /// Rotates the reclaimed dots once in a period, but not while a sync may bring some back.
+    fn age_reclaimed(&mut self) {
+        self.upkeep.rounds += 1;
+        if self.upkeep.rounds < self.limits.reclaimed_rounds || self.may_restore() {
+            return;
+        }
+        self.upkeep.rounds = 0;
+        let seen = self.seen();
+        let stable = seen.iter().map(|(origin, _)| (origin, self.stable(origin))).collect();
+        let reclaimed = self.content.replica_mut().reclaimed_mut();
+        let dropped = reclaimed.rotate(seen, &stable, self.limits.waiting_bytes);
+        if self.roster.has_forgotten() {
+            self.overruns.add(Budget::Reclaimed, dropped);
+        }
+    }
+
+    /// Stops counting the collection of the record `lifetime` as a key if it has expired by `time`,
+    /// and tells the watchers so, once.
+    pub fn note_expiry(&mut self, lifetime: &[u8], time: Millis) {
+        self.content.note_expiry(lifetime, time);
     }
 
     /// Compacts the state of origins that are gone, if there are many.
@@ -106,7 +133,7 @@ impl<S: Store> Table<S> {
         if self.paused {
             return 0;
         }
-        let Table { content, stability, peers, limits, .. } = self;
+        let Table { content, stability, peers, limits, overruns, .. } = self;
         let replica = content.replica();
         // More reports may count now, because this node's `seen` has advanced since they arrived.
         stability.count(replica, now);
@@ -118,6 +145,8 @@ impl<S: Store> Table<S> {
             let is_linked = |member| peers.get(member).is_some();
             let shared = |origin| stability.stable_among(is_linked, origin, replica);
             found = tombstones.stable(shared, surplus.min(limits.step));
+            let early = found.iter().filter(|(_, dot)| dot.seq > stable(dot.origin));
+            overruns.add(Budget::Tombstones, early.count() as u64);
         }
         for (key, dot) in &found {
             content.merge(key, &[*dot], None);

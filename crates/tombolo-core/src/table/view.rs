@@ -1,10 +1,12 @@
 //! Read access to a table, for the driver, for status reports and for watchers.
 
 use super::Table;
+use crate::budgets::{Budget, Overruns};
 use crate::clock::{Origins, VersionVector};
 use crate::entry::Entry;
 use crate::feed::{KeyChange, TooOld};
 use crate::id::Incarnation;
+use crate::replica::Reclaimed;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
 use alloc::collections::BTreeSet;
@@ -76,6 +78,28 @@ impl<S: Store> Table<S> {
     /// The causal context: `seen`, live dots and dots removed ahead, by origin.
     pub fn origins(&self) -> &Origins {
         self.content.replica().origins()
+    }
+
+    /// Returns false if no value has an expiry of its own.
+    pub fn may_have_expiries(&self) -> bool {
+        self.content.replica().needs_sweep()
+    }
+
+    /// The dots of expired records that were freed, and that may return (rule 18).
+    pub fn reclaimed(&self) -> &Reclaimed {
+        self.content.replica().reclaimed()
+    }
+
+    /// The items that this process has given up because they did not fit their budgets.
+    pub fn overruns(&self) -> Overruns {
+        let mut overruns = self.overruns;
+        overruns.add(Budget::Deletes, self.content.renewals().given_up());
+        overruns
+    }
+
+    /// Counts `items` that did not fit `budget`, and that another node may have needed.
+    pub fn note_overrun(&mut self, budget: Budget, items: u64) {
+        self.overruns.add(budget, items);
     }
 
     /// The version vector `seen`, which covers the events that were taken in without a gap.

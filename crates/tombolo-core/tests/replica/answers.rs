@@ -74,12 +74,13 @@ impl Answers {
         let now = Millis(0);
         match body {
             SyncBody::Ask(_) | SyncBody::AskMore { .. } => panic!("{body:?} was answered at once"),
+            SyncBody::Offer | SyncBody::Full { .. } => panic!("{body:?} is no part of a response"),
             SyncBody::Begin(begin) => table.on_begin(from, session, &begin, now),
             SyncBody::Chunk(chunk) => {
                 self.exclusive.extend(table.on_chunk(from, session, &chunk, now));
             }
-            SyncBody::Done { live, removed_ahead } => {
-                table.on_done(from, session, live, removed_ahead, now);
+            SyncBody::Done(end) => {
+                table.on_done(from, session, end, now);
             }
         }
         true
@@ -89,6 +90,7 @@ impl Answers {
     pub fn finish(&mut self, asker: &mut Replica, answerer: &Replica) -> bool {
         match asker.table.finish_step(answerer.id) {
             Finished::Waits => unreachable!("only an open table makes a response wait"),
+            Finished::Surveyed(_) | Finished::Pruned => unreachable!("the memory has no limit"),
             Finished::Nothing => return false,
             Finished::Walked | Finished::Filled(_) | Finished::Overridden => {}
             Finished::Exclusive(exclusive) => self.exclusive.extend(exclusive),

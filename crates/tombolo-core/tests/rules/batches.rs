@@ -75,8 +75,8 @@ fn sync_beside(
                 asker.on_chunk(WRITER, session, &chunk, NOW);
                 chunks.push(chunk);
             }
-            Answered::Send(_, SyncBody::Done { live, removed_ahead }) => {
-                asker.on_done(WRITER, session, live, removed_ahead, NOW);
+            Answered::Send(_, SyncBody::Done(end)) => {
+                asker.on_done(WRITER, session, end, NOW);
                 while !matches!(asker.finish_step(WRITER), Finished::Complete(_)) {}
             }
             Answered::Send(_, body) => panic!("{body:?}"),

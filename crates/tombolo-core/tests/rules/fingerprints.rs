@@ -67,8 +67,8 @@ fn sync(asker: &mut Table<BTreeStore>, answerer: &mut Table<BTreeStore>) {
             Answered::Send(session, SyncBody::Chunk(chunk)) => {
                 asker.on_chunk(peer, session, &chunk, NOW);
             }
-            Answered::Send(session, SyncBody::Done { live, removed_ahead }) => {
-                asker.on_done(peer, session, live, removed_ahead, NOW);
+            Answered::Send(session, SyncBody::Done(end)) => {
+                asker.on_done(peer, session, end, NOW);
             }
             _ => {}
         }

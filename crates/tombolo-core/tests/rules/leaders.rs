@@ -203,7 +203,7 @@ fn syncs(
     begin: Begin,
 ) -> Vec<Effect> {
     let session = session(effects, peer).expect("the node asks for a sync");
-    let done = SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() };
+    let done = SyncBody::Done(Default::default());
     for body in [SyncBody::Begin(begin), done] {
         receives(node, peer, Message::Sync { table: table(), session, body });
     }

@@ -235,7 +235,7 @@ fn a_node_is_ready_as_soon_as_its_tables_are_filled() {
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
     let effects = node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
     let session = session(effects, &peer()).expect("the node asks to be filled");
-    let done = SyncBody::Done { live: Vec::new(), removed_ahead: Vec::new() };
+    let done = SyncBody::Done(Default::default());
     for body in [SyncBody::Begin(Begin::default()), done] {
         assert_eq!(node.unready(NOW), [Unready::Filling(table)]);
         receives(&mut node, &peer(), Message::Sync { table, session, body });

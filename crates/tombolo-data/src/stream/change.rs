@@ -323,7 +323,11 @@ impl StreamMut<'_, '_> {
             let mut mark = Mark::at(after.min(run.last), progress);
             if mark.passed > StreamId::MIN && run.first <= after {
                 if !self.has_written(&run) {
-                    mark.gaps = stream.gaps_in(id, run.first..=mark.passed);
+                    let (gaps, lost) = stream.gaps_in(id, run.first..=mark.passed);
+                    self.editor
+                        .transaction
+                        .note_lost_gaps(lost + stream.crowded(id, &gaps, StreamId::MIN));
+                    mark.gaps = gaps;
                 }
                 self.put(&mark_name(group, generation, &id), &mark)?;
             }

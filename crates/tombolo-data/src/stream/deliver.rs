@@ -45,6 +45,8 @@ struct Backlog<'s, I> {
     is_complete: bool,
     /// The gaps that were passed. `None` if no gap can fill.
     gaps: Option<Vec<Gap>>,
+    /// Number of gaps that were forgotten for later ones.
+    lost: u64,
     later: I,
     next: Option<StreamEntry<'s>>,
 }
@@ -57,7 +59,8 @@ impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
         self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
         if self.is_complete {
             if let Some(gaps) = &mut self.gaps {
-                note_gap(gaps, self.passed, next.map_or(self.last, |entry| entry.previous));
+                self.lost +=
+                    note_gap(gaps, self.passed, next.map_or(self.last, |entry| entry.previous));
             }
             self.passed = next.and_then(|entry| entry.id.previous()).unwrap_or(self.last);
         }
@@ -124,6 +127,7 @@ impl GroupMut<'_, '_, '_> {
                 last,
                 is_complete,
                 gaps,
+                lost: 0,
                 later,
                 next: None,
             };
@@ -153,8 +157,12 @@ impl GroupMut<'_, '_, '_> {
             progress.read = Some(counts.added);
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
-        for Backlog { run, passed, gaps, .. } in backlogs {
+        for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
             let mark = Mark { passed, progress, gaps: gaps.unwrap_or_default() };
+            self.stream
+                .editor
+                .transaction
+                .note_lost_gaps(lost + stream.crowded(run, &mark.gaps, before));
             self.stream.put(&group.mark_in(run), &mark)?;
         }
         self.note_attempt(consumer, delivered > 0 && needs_acknowledgement)?;

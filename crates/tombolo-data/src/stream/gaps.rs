@@ -16,30 +16,43 @@ const SEARCHED: usize = 64;
 /// not take time in proportion to its stream.
 const SKIPPED: usize = 256;
 
-/// Notes that a run has no entry after the id `passed`, up to `last`.
-pub(super) fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) {
-    let Some(first) = passed.next().filter(|first| *first <= last) else { return };
-    if gaps.len() >= GAPS {
+/// Notes that a run has no entry after the id `passed`, up to `last`. Returns the number of gaps
+/// that were forgotten for this one.
+pub(super) fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
+    let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
+    let is_full = gaps.len() >= GAPS;
+    if is_full {
         // The later gaps now stand for this one, too.
         let Gap { back_to, .. } = gaps.remove(GAPS / 2);
         gaps[GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
     }
     gaps.push(Gap { back_to: passed, first, last });
+    is_full.into()
 }
 
 impl Stream {
-    /// Returns the gaps of a mark that skips these ids of `run`.
-    pub(super) fn gaps_in(&self, run: RunId, ids: RangeInclusive<StreamId>) -> Vec<Gap> {
+    /// Returns the gaps of a mark that skips these ids of `run`, and the number of those that it
+    /// may have lost.
+    pub(super) fn gaps_in(&self, run: RunId, ids: RangeInclusive<StreamId>) -> (Vec<Gap>, u64) {
         let last = *ids.end();
-        let first = self.range_back(ids.clone()).nth(SKIPPED).map_or(*ids.start(), |it| it.id);
+        let unsearched = self.range_back(ids.clone()).nth(SKIPPED);
+        let first = unsearched.map_or(*ids.start(), |it| it.id);
         let mut passed = first.previous().unwrap_or_default();
         let mut gaps = Vec::new();
+        let mut lost = u64::from(unsearched.is_some());
         for entry in self.along(run, first..=last).filter(|entry| entry.run == run) {
-            note_gap(&mut gaps, passed, entry.previous);
+            lost += note_gap(&mut gaps, passed, entry.previous);
             passed = entry.id;
         }
-        note_gap(&mut gaps, passed, last);
-        gaps
+        lost += note_gap(&mut gaps, passed, last);
+        (gaps, lost)
+    }
+
+    /// Counts the gaps after the id `passed` that have too many entries of other runs to be
+    /// searched to their ends.
+    pub(super) fn crowded(&self, run: RunId, gaps: &[Gap], passed: StreamId) -> u64 {
+        let is_crowded = |gap: &&Gap| self.along(run, gap.first..=gap.last).nth(SEARCHED).is_some();
+        gaps.iter().filter(|gap| gap.first > passed).filter(is_crowded).count() as u64
     }
 
     /// Returns true if an entry of `run` has arrived in `gap`.

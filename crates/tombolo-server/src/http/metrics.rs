@@ -307,8 +307,14 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     family("tombolo_table_ledger_dropped_total", help, |t| t.ledger.dropped);
     let help = "Linked peers with which the table waits to be merged.";
     family("tombolo_table_held_apart", help, |t| {
-        t.held.iter().filter(|held| held.apart).count() as u64
+        t.held.iter().filter(|held| held.apart && held.shortage.is_none()).count() as u64
     });
+    let help = "Bytes of memory that this node or a peer lacks to merge the table.";
+    family("tombolo_table_missing_bytes", help, |t| {
+        t.held.iter().filter_map(|held| Some(held.shortage.as_ref()?.bytes)).max().unwrap_or(0)
+    });
+    let help = "Items that were given up although an absent node could need them.";
+    family("tombolo_table_given_up_total", help, |t| t.given_up.values().sum());
 }
 
 /// Writes one metric for every table.

@@ -15,14 +15,17 @@ impl World {
     /// Checks that all nodes show the same, that the merge rules allow it, and that nothing else is
     /// left.
     pub(crate) fn check_database_at_end(&mut self) -> Checked {
+        self.clients.has_settled = true;
         let time = self.clients.latest;
         let mut alive = self.alive();
         alive.retain(|process| self.procs[*process].look(self.database(), |_| ()).is_some());
         let Some(one) = alive.first() else { return Ok(()) };
+        self.check_kept_alive(*one)?;
         if self.config.streams {
             return self.check_streams_at_end(&alive).and_then(|()| self.check_leftovers());
         }
         let first = self.shown_at(*one, time).content;
+        self.check_idle_absence(*one, &first, time)?;
         for process in alive {
             let shown = self.shown_at(process, time).content;
             if shown != first {
@@ -52,6 +55,27 @@ impl World {
         is_covered && alive.len() == self.config.nodes
     }
 
+    /// Tests if a leftover of `process` may wait beyond the budget. No more of those can come: it
+    /// resets the sum of another process, or its key is older than the end of a process.
+    fn may_await(&self, process: usize, record: &[u8], value: Option<&[u8]>) -> bool {
+        let subject = Subject::of(record);
+        if matches!(subject.aspect, Aspect::Increments(..))
+            && value.is_some_and(|it| subject.is_removal(it))
+        {
+            let me = self.procs[process].incarnation.0;
+            return !record
+                .windows(8)
+                .any(|it| it == me.to_be_bytes() || it == (!me).to_be_bytes());
+        }
+        let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
+        // A node takes some rounds to notice an absence.
+        let noticed = ended.plus(3 * self.config.max_drift);
+        let mut of_key = self.oracle.logs[&self.database()]
+            .iter()
+            .filter(|op| Subject::of(&op.key).key == subject.key);
+        of_key.any(|op| op.stamp.millis() <= noticed)
+    }
+
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
     /// the others must fit the memory for leftovers.
     pub(crate) fn check_leftovers(&self) -> Checked {
@@ -76,7 +100,8 @@ impl World {
                 // The rest of its members may have been lost with their process (rule 15).
                 let awaits_members = subject.aspect == Aspect::Cleared
                     && !t.origins().covers_all(&t.store().reach_of(record));
-                if may_stay || !is_due && awaits_members || streams.contains_key(&key) {
+                let awaits = || awaits_members || self.may_await(process, record, entry.value);
+                if may_stay || !is_due && awaits() || streams.contains_key(&key) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));
@@ -101,8 +126,7 @@ impl World {
 fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&Item>, time: u64) -> bool {
     let (of, name) = match subject.aspect {
         Aspect::Lifetime => {
-            return item.is_some()
-                && subject.expiry(value).is_some_and(|at| millis_at(at).0 > time);
+            return item.is_some() && subject.expiry(value).is_none_or(|at| millis_at(at).0 > time);
         }
         Aspect::Cleared => return false,
         Aspect::String => (CollectionType::Counter, &[][..]),

@@ -10,7 +10,7 @@ use crate::oracle::Op;
 use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Consistency, Dot, Evict, Millis};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, Pressure, Records, Subject};
@@ -20,6 +20,10 @@ pub(crate) struct Before {
     shown: Shown,
     streams: StreamsBefore,
     knew: Vec<Known>,
+    /// The dots of the members that are shown, by key.
+    pub(super) members: BTreeMap<String, Vec<Dot>>,
+    /// See [`World::unrestored`].
+    pub(super) unrestored: BTreeSet<String>,
     /// The keys of the records that make what is shown, without lifetimes.
     needed: BTreeSet<Vec<u8>>,
     /// The time of the commit. A long transaction has an earlier one.
@@ -51,8 +55,8 @@ impl World {
         let has_run = time.is_some();
         let now = self.time_of_next(process);
         let time = time.map_or(now, |time| time.0);
-        let tables = self.procs[process].node.tables();
         let shown = self.shown_at(process, time);
+        let tables = self.procs[process].node.tables();
         let reader = tables.reader(self.database());
         let records = |(key, item): (&String, &Item)| {
             let found = reader.as_ref().and_then(|it| it.collection(key.as_bytes(), Millis(time)));
@@ -61,9 +65,12 @@ impl World {
                 parts.filter(|part| part.role.of().map(|of| of as u8) == Some(item.of as u8));
             parts.map(|part| part.to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
+        let members = |key: &String| (key.clone(), self.members_shown(process, key, time));
         Before {
             needed: shown.content.keys.iter().flat_map(records).collect(),
             now,
+            members: shown.content.keys.keys().map(members).collect(),
+            unrestored: self.unrestored(process),
             shown,
             streams: StreamsBefore { shown: self.streams_at(process, time), time, has_run },
             knew: self.knowledge(process),
@@ -98,7 +105,10 @@ impl World {
             self.found = self.found.take().or(judged.err());
             return;
         }
-        self.keys_of(work).iter().for_each(|key| self.clients.history.note_gaps(key, &before.knew));
+        for key in self.keys_of(work) {
+            self.clients.history.note_gaps(&key, &before.knew);
+            self.note_contest(&key, &before);
+        }
         let time = work.proposed.as_ref().map_or(before.shown.time, |(time, _)| *time);
         let mut model = before.shown.content.clone();
         let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
@@ -106,7 +116,9 @@ impl World {
             packets.into_iter().partition(|dots| self.frees_only(&before, &model, dots));
         self.note_freed(&freed.concat());
         self.note_freed_early(process, &freed.concat());
-        let evictions = evictions.concat();
+        let mut evictions = evictions.concat();
+        // One step may free the leftovers of a key that was just evicted, and older ones.
+        evictions.retain(|dot| !self.frees_only(&before, &model, &[*dot]));
         let mut checked = self.judge_evictions(process, work, &before, &model, &evictions);
         checked = checked.and_then(|()| match ending {
             Ending::Executed { answer, .. } => {
@@ -197,6 +209,7 @@ impl World {
             return Ok(());
         }
         self.record_commit(time, before, model, dots);
+        self.note_renewals(process, time, dots);
         // Read at the next deadline too: the schedule may never reach it with this content.
         let items = written.iter().filter_map(|key| expected.keys.get(key));
         items.flat_map(Item::deadlines).min().map_or(Ok(()), |at| self.check_shown(process, at))
@@ -243,9 +256,13 @@ impl World {
     /// Records that the writes `dots` have not waited for stability.
     pub(super) fn note_freed_early(&mut self, process: usize, dots: &[Dot]) {
         let knows = self.knowledge(process);
-        self.keys_written(dots)
-            .iter()
-            .for_each(|key| self.clients.history.freed_early(key, &knows));
+        let deletes: Vec<Dot> =
+            dots.iter().copied().filter(|it| !self.op(*it).is_reclaim()).collect();
+        for key in self.keys_written(&deletes) {
+            if self.clients.history.lacks_write(&key, &knows) {
+                self.clients.history.fork(&key);
+            }
+        }
         let is_marker = |op: &Op| {
             let subject = Subject::of(&op.key);
             let is_reset = |dot: &Dot| self.op(*dot).value.iter().any(|it| subject.is_removal(it));

@@ -1,11 +1,13 @@
 //! A numbered database, on which clients of all nodes run the shipping commands of Redis.
 
+mod absence;
 mod end;
 mod folds;
 mod judging;
 mod neighbour;
 mod protocol;
 mod reading;
+mod renewals;
 mod sending;
 mod stream_steps;
 mod streams;

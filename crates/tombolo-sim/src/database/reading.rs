@@ -60,6 +60,7 @@ impl World {
     pub(super) fn observer(&self, process: usize, time: u64) -> Observer {
         Observer {
             knows: self.knowledge(process),
+            unrestored: self.unrestored(process),
             synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
             time,
             latest: self.clients.latest.max(time),

@@ -7,6 +7,7 @@ use crate::clients::{Form, Watch, Work};
 use crate::oracle::Cause;
 use crate::process::Process;
 use crate::sight::Sight;
+use crate::tables::SimWriter;
 use crate::world::World;
 use tombolo_core::{Dot, Evict};
 use tombolo_data::time::millis_at;
@@ -151,13 +152,22 @@ impl World {
         if pressure == Pressure::None || self.config.tables[0].evict == Evict::NoEviction {
             return;
         }
-        let before = self.before_commit(process, None);
-        let by = (Cause::Client, None);
         let is_displaced = self.rng.below(2) == 0;
-        let done = self.with_writer(process, self.database(), by, |writer| match is_displaced {
+        self.evict(process, |writer| match is_displaced {
             true => writer.evict_victims(&displace(writer)),
             false => writer.evict(100),
         });
+    }
+
+    /// Carries out [`Effect::Evict`](tombolo_core::Effect::Evict).
+    pub(crate) fn evict_for_sync(&mut self, process: usize, bytes: usize) {
+        self.sight(Sight::EvictionForSync);
+        self.evict(process, |writer| writer.evict_for_sync(bytes));
+    }
+
+    fn evict(&mut self, process: usize, evict: impl FnOnce(&mut SimWriter<'_>)) {
+        let before = self.before_commit(process, None);
+        let done = self.with_writer(process, self.database(), (Cause::Client, None), evict);
         let work = Work { form: Form::Exec, commands: Vec::new(), watch: None, proposed: None };
         let packets = done.map(|((), packets)| packets).unwrap_or_default();
         self.judge_work(process, &work, before, Ending::Nothing, packets);

@@ -108,7 +108,7 @@ impl World {
         self.record_on_streams(process, time, Witness { has_holes, ..witness }, &model, dots)
     }
 
-    fn is_one_redis(&self) -> bool {
+    pub(super) fn is_one_redis(&self) -> bool {
         self.config.calm && self.config.tables[0].consistency == Consistency::Ordered
     }
 

@@ -1,8 +1,9 @@
 //! "A dot that `seen` covers and that is not live is dead, for ever", and rule 9: an expired value
 //! never returns. So a dot that was live on a process and was removed never becomes live there
-//! again, and a tombstone never becomes a value again.
+//! again, and a tombstone never becomes a value again. Only a reclaimed dot may return (rule 18).
 
 use super::{View, Violation};
+use crate::sight::Sight;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, TableId};
@@ -13,7 +14,9 @@ pub(super) fn check(view: &View<'_>) -> Result<BTreeMap<Dot, bool>, Violation> {
     let mut lives = BTreeMap::new();
     for (key, entry) in &view.entries {
         let is_value = entry.value.is_some();
-        let was_gone = truth.is_some_and(|truth| truth.gone.contains(&entry.dot));
+        let is_replaced = || view.log.replacers(entry.dot).iter().any(|by| view.has(*by));
+        let was_gone = truth.is_some_and(|truth| truth.gone.contains(&entry.dot))
+            && (!view.log.was_reclaimed(entry.dot) || is_replaced());
         // A tombstone may stay, but must not become a value again.
         let was_tombstone =
             truth.is_some_and(|truth| truth.live.get(&entry.dot) == Some(&false)) && is_value;
@@ -36,6 +39,9 @@ pub(super) fn remember(
     let truth = world.procs[process].truth.entry(table).or_default();
     if truth.live == lives {
         return;
+    }
+    if lives.keys().any(|dot| !truth.live.contains_key(dot) && truth.gone.contains(dot)) {
+        world.counts.sights.count(Sight::Restored);
     }
     let mut dropped = Vec::new();
     for (dot, was_value) in std::mem::replace(&mut truth.live, lives) {

@@ -54,7 +54,8 @@ fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
     if replacers().any(|by| matches!(by.cause, Cause::Client | Cause::Upkeep)) {
         return false;
     }
-    if log.is_cleared(op) || log.ever_hid() && world.is_superseded(op.owner) {
+    let has_ended = log.is_cleared(op) || log.was_reclaimed(op.dot);
+    if has_ended || log.ever_hid() && world.is_superseded(op.owner) {
         return false;
     }
     let mut others = log.newest_first(&op.key).filter(|other| other.dot != op.dot);

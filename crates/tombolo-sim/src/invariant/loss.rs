@@ -7,7 +7,8 @@
 //! A value is replaced by a write whose writer saw it; in a last-writer-wins epoch by every newer
 //! event of the key (rule 7); by an outcome or the choice of an island (rule 8); and in a table
 //! that hides by the newer process of its owner (rule 10). A clear marker deletes the members that
-//! were written before it (rule 15).
+//! were written before it (rule 15). A member that was reclaimed has expired;
+//! `database/renewals.rs` checks that it returns if it was kept alive (rule 18).
 //!
 //! The write that replaced the value may itself be gone. Then one of its successors must be here,
 //! or the last of them was a delete, or was removed together with its owner.
@@ -41,7 +42,7 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
     let mut checked: BTreeSet<Dot> = BTreeSet::new();
     let mut open = vec![op];
     while let Some(op) = open.pop() {
-        if view.log.is_cleared(op) {
+        if view.log.is_cleared(op) || view.log.was_reclaimed(op.dot) {
             return true;
         }
         for by in beaters(view, op) {

@@ -28,6 +28,7 @@ fn table_of(effect: &Effect) -> Option<TableId> {
         | Effect::Adopt { table, .. }
         | Effect::Judge { table, .. }
         | Effect::Override { table, .. }
+        | Effect::Evict { table, .. }
         | Effect::Serve { table, .. }
         | Effect::Notice(Notice::Differs { table, .. } | Notice::Apart { table, .. }) => {
             Some(*table)

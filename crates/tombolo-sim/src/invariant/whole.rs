@@ -69,6 +69,7 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
     op.value.is_some()
         && !view.is_live(op.dot)
         && !view.log.is_cleared(op)
+        && !view.log.was_reclaimed(op.dot)
         && !world.oracle.may_be_over(op.expires)
         && !loss::is_banished(world, view, op)
 }

@@ -36,6 +36,8 @@ pub(crate) struct Observer {
     /// Number of transactions that existed at its last step of a sync. A sync under way may have
     /// brought the effects of any of them.
     pub(crate) synced_at: usize,
+    /// The keys of which it may lack members that another node has kept alive (rule 18).
+    pub(crate) unrestored: BTreeSet<String>,
     /// The time of the process.
     pub(crate) time: u64,
     /// The latest time that any process has had.
@@ -84,11 +86,15 @@ impl History {
         key.is_open |= key.facts.has_forked;
     }
 
-    /// Records that a process which `knows` these transactions has freed expired members of a key
-    /// without waiting. A renewal that it lacks may lose.
-    pub(crate) fn freed_early(&mut self, key: &str, knows: &[Known]) {
-        let key = self.keys.entry(key.to_string()).or_default();
-        key.facts.has_forked |= key.states.iter().any(|(by, _)| knows[*by] != Known::Wholly);
+    /// Tests if a process which `knows` these transactions lacks a write of a key.
+    pub(crate) fn lacks_write(&self, key: &str, knows: &[Known]) -> bool {
+        let mut states = self.keys.get(key).into_iter().flat_map(|key| &key.states);
+        states.any(|(by, _)| knows[*by] != Known::Wholly)
+    }
+
+    /// Records that the history of a key is not serial, although its writers had all its writes.
+    pub(crate) fn fork(&mut self, key: &str) {
+        self.keys.entry(key.to_string()).or_default().facts.has_forked = true;
     }
 
     /// Records that a process which `knows` these transactions executes commands on a key.
@@ -153,7 +159,9 @@ impl History {
         let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
         for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
             let item = shown.keys.get(name);
-            let checked = key.check_serial(observer, item).and_then(|()| key.check(&reader, item));
+            let is_whole = !observer.unrestored.contains(name);
+            let serial = if is_whole { key.check_serial(observer, item) } else { Ok(()) };
+            let checked = serial.and_then(|()| key.check(&reader, item));
             checked.map_err(|(rule, text)| (rule, format!("{name} is {item:?}, but {text}")))?;
         }
         Ok(())

@@ -9,13 +9,14 @@ use tombolo_core::Declaration;
 use tombolo_data::Pressure;
 
 /// The commands of this module.
-pub(super) const WORDS: [&str; 12] = [
+pub(super) const WORDS: [&str; 13] = [
     "database",
     "streams",
     "calm",
     "watch-key",
     "sealed",
     "short",
+    "limit",
     "full",
     "send",
     "exec",
@@ -41,6 +42,10 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     }
     if words[0] == "watch-key" {
         world.watch_key(process, words[2].to_string());
+        return Ok(());
+    }
+    if words[0] == "limit" {
+        world.procs[process].node.tables().limit.set(words[2].parse().ok());
         return Ok(());
     }
     if ["short", "full"].contains(&words[0]) {

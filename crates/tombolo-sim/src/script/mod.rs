@@ -41,6 +41,7 @@
 //! | `read N COMMAND = WORD…` | tests the reply of N to a command that only reads |
 //! | `calm` | says that no fault follows, so that an ordered database must be one Redis |
 //! | `watch-key N KEY` | sends `WATCH` for the next `exec` of N |
+//! | `limit N BYTES` | sets the memory that the syncs of N must keep to |
 //! | `short N`, `full N` | puts N near its memory limit, or far beyond |
 //! | `sealed N` | lets time pass until all sums on N are sealed, and every node knows that |
 //! | `tick N` | passes the time to N |
@@ -331,6 +332,7 @@ fn declaration(words: &[&str]) -> Declaration {
             "owner_down" => value.parse().map(|choice| declaration.owner_down = choice),
             "consistency" => value.parse().map(|choice| declaration.consistency = choice),
             "merge" => value.parse().map(|choice| declaration.merge = choice),
+            "evict" => value.parse().map(|policy| declaration.evict = policy),
             other => panic!("{other} is no part of a declaration"),
         };
         read.expect("a word of a declaration");

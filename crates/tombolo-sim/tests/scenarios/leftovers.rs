@@ -23,23 +23,67 @@ fn expired_and_deleted_keys_are_freed_and_do_not_return() {
         "send 0 INCRBY k0 1 ; PEXPIREAT k0 +200
          send 0 HSET k1 a 1 ; PEXPIREAT k1 +9000
          propose 1 INCRBY k2 1",
-        "send 0 DEL k1 ; DEL k2 ; SADD k3 a ; PEXPIREAT k3 +20
+        "send 0 DEL k1 ; DEL k2 \n wait 100
+         send 0 SADD k3 a ; PEXPIREAT k3 +20
          wait 300
-         records 0 0",
+         records 0 2            # the lifetime of k1 and the reset of k2, which node 1 knows",
         "records 1 0",
     );
 }
 
 #[test]
-fn the_first_leftovers_wait_for_a_renewal_and_the_others_do_not() {
+fn a_renewal_brings_back_what_the_other_side_has_freed() {
     across_a_split(
-        1_000,
+        0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +200 ; SADD k1 a ; PEXPIREAT k1 +300",
         "send 1 PERSIST k0 ; PERSIST k1
          wait 400
-         records 0 2",
+         records 0 0",
         "read 0 SMEMBERS k0 = a
-         read 1 EXISTS k1 = 0",
+         read 1 SMEMBERS k1 = a",
+    );
+}
+
+#[test]
+fn a_delete_wins_over_a_renewal_of_members_that_were_reclaimed_elsewhere() {
+    scenario(
+        3,
+        "database consistency=eventual \n leftovers 0
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a ; PEXPIREAT k0 +300 \n wait 60
+         cut 0 1 \n cut 0 2 \n cut 1 2 \n unlink 0 1 \n unlink 0 2 \n unlink 1 2
+         send 1 PERSIST k0
+         send 2 DEL k0
+         wait 500
+         records 0 0
+         heal 0 1 \n link 0 1 \n wait 200
+         read 0 SMEMBERS k0 = a
+         whole
+         read 0 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn expired_members_do_not_join_a_new_collection_under_their_key() {
+    across_a_split(
+        0,
+        "send 0 SADD k0 a ; PEXPIREAT k0 +200",
+        "pause 1 \n wait 400 \n records 0 0
+         send 0 SADD k0 b ; PEXPIREAT k0 +9000
+         unpause 1",
+        "read 1 SMEMBERS k0 = b",
+    );
+}
+
+#[test]
+fn a_member_that_only_one_side_has_waits_for_the_renewal_of_the_other() {
+    across_a_split(
+        0,
+        "send 0 SADD k0 a ; PEXPIREAT k0 +300",
+        "send 0 SADD k0 b
+         send 1 PERSIST k0
+         wait 500",
+        "read 1 SCARD k0 = 2",
     );
 }
 
@@ -47,10 +91,11 @@ fn the_first_leftovers_wait_for_a_renewal_and_the_others_do_not() {
 fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
     across_a_split(
         100_000,
-        "send 0 SADD k0 a b c d e f g h i j k l m n o p q r s t u v w x y z ; PEXPIREAT k0 +200",
-        "wait 300 \n records 0 27
+        "send 0 SADD k0 0 ; PEXPIREAT k0 +200",
+        "send 0 SADD k0 a b c d e f g h i j k l m n o p q r s t u v w x y z
+         wait 300 \n records 0 27
          short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 22",
+         records 0 23",
         "",
     );
 }
@@ -63,7 +108,8 @@ fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() 
         "send 0 DEL k0
          send 1 HSET k0 b 2
          wait 100
-         records 0 0",
+         short 0 \n send 0 SADD k1 a
+         records 0 1",
         "read 0 HKEYS k0 = b
          wait 600
          read 0 EXISTS k0 = 0",
@@ -168,6 +214,6 @@ fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_members() {
          hold 1 0 messages 400 \n overflow 0 1 \n wait 390
          read 1 SMEMBERS k0 = b
          whole
-         records 1 1",
+         records 1 2",
     );
 }

@@ -11,6 +11,7 @@ mod faults;
 mod folding;
 mod islands;
 mod leftovers;
+mod memory;
 mod paths;
 mod pausing;
 mod peers;

@@ -107,6 +107,14 @@ impl Collection {
         }
     }
 
+    /// Returns true if the lifetime hides a member.
+    pub(super) fn has_hidden_members(&self) -> bool {
+        match &self.0 {
+            Form::Packed(packed) => packed.is_over && !packed.members.is_empty(),
+            Form::Spread(spread) => spread.has_hidden(),
+        }
+    }
+
     /// The members of the first type.
     fn members(&self) -> Option<&Members> {
         self.shown().first()
@@ -195,6 +203,15 @@ impl data::Collection for Collection {
         match &self.0 {
             Form::Packed(packed) => packed.lifetime,
             Form::Spread(spread) => spread.lifetime(),
+        }
+    }
+
+    fn oldest(&self) -> Option<Millis> {
+        match &self.0 {
+            Form::Packed(packed) => {
+                packed.entries().map(|(_, it)| it.original().stamp.millis()).min()
+            }
+            Form::Spread(spread) => Some(spread.oldest).filter(|it| it.0 < u64::MAX),
         }
     }
 

@@ -25,12 +25,13 @@ use ranked::{Item, Ranked};
 use spread::Spread;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
+use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::Collection as _;
 use tombolo_data::encoding::{Lifetime, PartKey, Role};
+use tombolo_data::{Collection as _, Due};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The key of a collection, with its position in scan order.
@@ -77,7 +78,9 @@ struct State {
     /// Number of keys without a string that have members which readers see.
     shown: usize,
     /// The keys that have a deadline, sorted by it, including those of packed collections.
-    due: BTreeSet<(Millis, Box<[u8]>)>,
+    due: BTreeSet<Due>,
+    /// Those of them whose expiry was noted. They do not count as keys any more.
+    expired: BTreeSet<Box<[u8]>>,
     /// The collections that a large batch is changing, as they were before it.
     frozen: HashMap<Box<[u8]>, Option<Arc<Collection>>, RandomState>,
 }
@@ -120,7 +123,7 @@ impl Collections {
     }
 
     /// Number of keys with members, without the counters that have a string. An expired collection
-    /// counts until the leader confirms its end.
+    /// counts until its expiry is noted.
     pub fn len(&self) -> usize {
         self.packed_shown.load(Ordering::Relaxed) + self.read(|state| state.shown)
     }
@@ -145,19 +148,61 @@ impl Collections {
     ) {
         let (had, old) = before.map(state_of).unwrap_or_default();
         let (has, new) = after.map(state_of).unwrap_or_default();
+        if had == has && old == new {
+            return;
+        }
+        let is_noted = old.is_some() && self.is_expiry_noted(key);
+        let counted = had && !is_noted;
+        let counts = has && !(is_noted && old == new);
         // A counter that was set has a string too, and is one key with it.
-        if had != has && !has_string() {
-            change(&self.packed_shown, had.into(), has.into());
+        if counted != counts && !has_string() {
+            change(&self.packed_shown, counted.into(), counts.into());
         }
         if old != new {
             self.write().set_due(key, old, new);
         }
     }
 
+    fn is_expiry_noted(&self, key: &[u8]) -> bool {
+        self.read(|state| state.expired.contains(key))
+    }
+
+    /// Does what [`Store::note_expiry`](tombolo_core::Store::note_expiry) describes.
+    pub(crate) fn note_expiry(
+        &self,
+        key: &[u8],
+        now: Millis,
+        has_string: impl FnOnce() -> bool,
+    ) -> bool {
+        if self.is_expiry_noted(key) {
+            return false;
+        }
+        // For a collection with an index, this read does the counting.
+        let has_expired = self.get(key, || now).is_some_and(|found| {
+            found.lifetime().is_some_and(|it| it.deadline <= now) && found.has_hidden_members()
+        });
+        if !has_expired {
+            return false;
+        }
+        self.write().expired.insert(key.into());
+        if self.page(key).is_some_and(|page| state_of(&page).0) && !has_string() {
+            change(&self.packed_shown, 1, 0);
+        }
+        true
+    }
+
+    /// Returns true if the lifetime of a key hides a member at `now`, or will at its deadline.
+    pub(crate) fn hides(&self, key: &[u8], now: Millis) -> bool {
+        self.get(key, || now).is_some_and(|found| {
+            let is_ahead = found.lifetime().is_some_and(|it| now < it.deadline);
+            found.has_hidden_members() || is_ahead && found.of().is_some()
+        })
+    }
+
     /// Notes that a key has gained or lost its string. The caller must not hold a [`Changing`].
     #[inline]
     pub(crate) fn note_string(&self, key: &[u8], has_string: bool) {
-        if self.page(key).is_some_and(|page| state_of(&page).0) {
+        if self.page(key).is_some_and(|page| state_of(&page).0) && !self.is_expiry_noted(key) {
             change(&self.packed_shown, has_string.into(), (!has_string).into());
         }
         if self.is_spread(key) {
@@ -335,11 +380,11 @@ impl Collections {
         self.pages.any(dice % MEMBERS, |page| !page.shown().is_empty(), as_collection)
     }
 
-    /// The keys of at most `most` collections whose deadline is `now` or earlier.
-    pub(crate) fn due(&self, now: Millis, most: usize) -> Vec<Box<[u8]>> {
+    /// Does what [`Records::due`](tombolo_data::Records::due) describes.
+    pub(crate) fn due(&self, after: Option<&Due>, now: Millis, most: usize) -> Vec<Due> {
         self.read(|state| {
-            let due = state.due.iter().take_while(|(deadline, _)| *deadline <= now);
-            due.take(most).map(|(_, key)| key.clone()).collect()
+            let later = state.due.range((after.map_or(Unbounded, Excluded), Unbounded));
+            later.take_while(|(deadline, _)| *deadline <= now).take(most).cloned().collect()
         })
     }
 
@@ -387,6 +432,7 @@ impl Default for State {
             in_order: Ranked::default(),
             shown: 0,
             due: BTreeSet::new(),
+            expired: BTreeSet::new(),
             frozen: HashMap::default(),
         }
     }
@@ -432,6 +478,7 @@ impl State {
 
     /// Changes the deadline of a collection.
     fn set_due(&mut self, key: &[u8], before: Option<Millis>, after: Option<Millis>) {
+        self.expired.remove(key);
         before.map(|deadline| self.due.remove(&(deadline, key.into())));
         after.map(|deadline| self.due.insert((deadline, key.into())));
     }

@@ -25,7 +25,7 @@ pub(super) struct Spread {
     /// Members that were written before this time are hidden.
     cutoff: Millis,
     /// The time of the earliest write to any member.
-    oldest: Millis,
+    pub(super) oldest: Millis,
     /// The time of the latest write to any member.
     pub(super) newest: Millis,
     /// The members that readers see, by type. Only the first type is shown.
@@ -81,6 +81,10 @@ impl Spread {
     /// The members that are not hidden, by type.
     pub(super) fn shown(&self) -> &[Members] {
         &self.shown
+    }
+
+    pub(super) fn has_hidden(&self) -> bool {
+        !self.hidden.is_empty()
     }
 
     /// True if the collection adds a key to the table, which it does not if a string has that key.

@@ -9,11 +9,11 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Declaration, Done, Dot, DotSet, Dropped, Entry,
-    EntryRef, Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member, Merge,
-    Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered, Reply,
-    Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
-    Versioned,
+    Ask, AtomicMessage, Begin, Chunk, ChunkKey, Declaration, Done, Dot, DotSet, Dots, Dropped,
+    Entry, EntryRef, Epochs, Evict, Following, Incarnation, JoinState, Kind, LiveSet, Mark, Member,
+    Merge, Message, Millis, NodeId, OpRef, Original, OwnerDown, Past, Policy, Purpose, Remembered,
+    Reply, Request, RequestId, RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd,
+    TableId, VersionVector, Versioned,
 };
 use tombolo_wire::{
     DumpAsk, DumpPage, DumpPart, DumpRecord, Frame, MAX_FRAME, Ops, decode_frame, encode_dump_ask,
@@ -279,6 +279,7 @@ fn sync_ask() {
         rest: None,
         live_beyond: [(OTHER, DotSet::from_iter([301, 1 << 32]))].into_iter().collect(),
         sums: [(SENDER, 0x0807_0605_0403_0201)].into_iter().collect(),
+        reclaimed: Dots::new(),
         purpose: Purpose::Join,
     };
     check(
@@ -382,7 +383,7 @@ fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let removed_ahead = vec![Dot { origin: OTHER, seq: 400 }];
     check(
-        sync(SyncBody::Done { live, removed_ahead }),
+        sync(SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed: Dots::new() })),
         "41000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \

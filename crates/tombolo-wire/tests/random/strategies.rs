@@ -7,10 +7,10 @@ use proptest::sample::select;
 use std::sync::Arc;
 use tombolo_core::{
     Arguments, Ask, AtomicMessage, Begin, Chunk, ChunkKey, Consistency, DIGEST_PARTS, Declaration,
-    Done, Dot, DotSet, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation, JoinState,
-    Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef, Original,
-    OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId, RequestRef,
-    Rest, Route, Stamp, Standing, SyncBody, TableId, VersionVector,
+    Done, Dot, DotSet, Dots, Dropped, Encoding, Entry, Epochs, Evict, Following, Incarnation,
+    JoinState, Kind, LATEST_START, LiveSet, Mark, Member, Merge, Message, Millis, NodeId, OpRef,
+    Original, OwnerDown, Past, Policy, Purpose, Refused, Remembered, Reply, Request, RequestId,
+    RequestRef, Rest, Route, Stamp, Standing, SyncBody, SyncEnd, TableId, VersionVector,
 };
 use tombolo_wire::hello::{Handshake, Hello, Lane, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome};
 use tombolo_wire::{DumpAsk, DumpPage, DumpPart, DumpRecord, Ops, PACKET_HEAD};
@@ -275,14 +275,24 @@ fn purpose() -> impl Strategy<Value = Purpose> {
     ]
 }
 
+fn dots() -> impl Strategy<Value = Dots> {
+    btree_map(incarnation(), dot_set(), 0..4)
+}
+
 fn ask() -> impl Strategy<Value = Ask> {
-    let live_beyond = btree_map(incarnation(), dot_set(), 0..4);
     let sums = btree_map(incarnation(), any::<u64>(), 0..4);
     let whole = vec(any::<u8>(), 0..9);
     let rest = (whole, vec(any::<u64>(), DIGEST_PARTS));
     let rest = option::of(rest.prop_map(|(whole, sums)| Rest { whole, sums }));
-    (vector(), rest, live_beyond, sums, purpose()).prop_map(
-        |(seen, rest, live_beyond, sums, purpose)| Ask { seen, rest, live_beyond, sums, purpose },
+    (vector(), rest, dots(), sums, dots(), purpose()).prop_map(
+        |(seen, rest, live_beyond, sums, reclaimed, purpose)| Ask {
+            seen,
+            rest,
+            live_beyond,
+            sums,
+            reclaimed,
+            purpose,
+        },
     )
 }
 
@@ -295,14 +305,18 @@ fn begin() -> impl Strategy<Value = Begin> {
 
 fn sync_body() -> impl Strategy<Value = SyncBody> {
     let live = (incarnation(), dot_set()).prop_map(|(origin, live)| LiveSet { origin, live });
-    let done = (vec(live, 0..4), vec(dot(), 0..8))
-        .prop_map(|(live, removed_ahead)| SyncBody::Done { live, removed_ahead });
+    let done =
+        (vec(live, 0..4), vec(dot(), 0..8), dots()).prop_map(|(live, removed_ahead, reclaimed)| {
+            SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed })
+        });
     prop_oneof![
         ask().prop_map(SyncBody::Ask),
         vec(any::<u8>(), 0..9).prop_map(|parts| SyncBody::AskMore { parts }),
         begin().prop_map(SyncBody::Begin),
         chunk().prop_map(SyncBody::Chunk),
         done,
+        Just(SyncBody::Offer),
+        any::<u64>().prop_map(|missing| SyncBody::Full { missing }),
     ]
 }
 

@@ -142,7 +142,8 @@ impl NodeBuilder {
     ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
-        let common = Common::new(Arc::clone(&self.functions), self.max_memory);
+        let common =
+            Common::new(Arc::clone(&self.functions), self.max_memory, Arc::clone(&local.level));
         let registry = Arc::new(Registry::default());
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
@@ -152,6 +153,7 @@ impl NodeBuilder {
             limits,
             registry: Arc::clone(&registry),
             common: common.clone(),
+            profile: Arc::clone(&local.profile),
         };
         let begin_after = self.begin.after.map(Duration::from_millis);
         let settings = Settings {

@@ -137,6 +137,12 @@ impl Engine {
                         unflushed.note_data();
                     }
                 }
+                Effect::Evict { table, bytes } => {
+                    if let Some(table) = self.table(table) {
+                        table.write(|writer| writer.evict_for_sync(bytes));
+                        unflushed.note_data();
+                    }
+                }
                 Effect::Serve { table, to, request } => self.serve(table, to, request),
                 Effect::Answered { id, reply, asked } => {
                     self.sequencer.callers().answer(id, reply, asked)

@@ -5,9 +5,11 @@ use crate::engine::Engine;
 use crate::engine::parts::membership::presence;
 use crate::engine::parts::tables::registry::Host;
 use crate::model::error::StopReason;
+use crate::model::memory::cannot_merge;
 use std::sync::Arc;
 use tombolo_core::{
-    DeclarationMismatch, DownCause, Incarnation, Node, NodeId, Notice, SyncReport, TableId,
+    DeclarationMismatch, DownCause, Incarnation, Node, NodeId, Notice, Shortage, SyncReport,
+    TableId,
 };
 use tombolo_status::ClockOffset;
 
@@ -50,10 +52,7 @@ impl Engine {
             }
             Notice::Clock { node, ahead, wrong } => self.clock_judged(node.name, ahead, wrong),
             // The safety net of rule 4: tables that have seen the same writes should be equal.
-            Notice::Differs { table, peer } => {
-                let (table, peer) = self.names(table, peer);
-                tracing::warn!(table, peer, "the table differs from the peer's; comparing both");
-            }
+            Notice::Differs { table, peer } => self.differs(table, peer),
             Notice::Lost { table, .. } => self.lost(table),
             Notice::Syncing { table, peer } => self.bracket(table, peer, true),
             Notice::Filled { table, peer, report } => self.remember(table, peer, report),
@@ -83,6 +82,7 @@ impl Engine {
                 );
                 self.callbacks.tell(NodeEvent::Apart { table, peer });
             }
+            Notice::Short { table, peer, shortage } => self.short(table, peer, shortage),
             Notice::Rejoined { table, peer } => {
                 let (table, peer) = self.names(table, peer);
                 tracing::info!(table, peer, "the table joins the peer's");
@@ -108,6 +108,18 @@ impl Engine {
             self.links.end_source(&self.life, node.incarnation(), left);
         }
         self.callbacks.tell(NodeEvent::NodeDown { node: node.name, left });
+    }
+
+    fn short(&self, table: TableId, peer: Incarnation, shortage: Shortage) {
+        let (table, peer) = self.names(table, peer);
+        let node = if shortage.is_here { &self.me().name } else { &peer };
+        tracing::error!(table, peer, "{}", cannot_merge(&table, &peer, node, shortage.bytes));
+        self.callbacks.tell(NodeEvent::Apart { table, peer });
+    }
+
+    fn differs(&self, table: TableId, peer: Incarnation) {
+        let (table, peer) = self.names(table, peer);
+        tracing::warn!(table, peer, "the table differs from the peer's; comparing both");
     }
 
     fn lost(&self, table: TableId) {

@@ -49,6 +49,8 @@ pub(crate) struct Memory {
     limit: AtomicU64,
     /// Bytes allocated for anything but records and clients, as of the last measurement.
     rest: AtomicU64,
+    /// Bytes that the buffers of clients and links may have taken then.
+    buffers: AtomicUsize,
     /// Resident bytes that are not allocated, as of the last measurement.
     gaps: AtomicUsize,
     /// Number of records that were evicted.
@@ -97,6 +99,7 @@ impl Memory {
         // little data is the lesser evil: the sum of all memory is limited all the same.
         let buffers =
             self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
+        self.buffers.store(2 * buffers, Relaxed);
         self.rest.store(allocated_elsewhere().saturating_sub(2 * buffers) as u64, Relaxed);
         self.gaps.store(self.limit().map_or(0, |_| unallocated()), Relaxed);
         self.enforce();
@@ -107,6 +110,18 @@ impl Memory {
     #[inline]
     pub(crate) fn used(&self) -> u64 {
         records() as u64 + self.rest.load(Relaxed)
+    }
+
+    /// Returns the part of [`Memory::used`] that is records.
+    pub(crate) fn records(&self) -> usize {
+        records()
+    }
+
+    /// Does the same as [`Memory::used`] with a new measurement. A sync can fill the headroom
+    /// between two looks.
+    pub(crate) fn used_now(&self) -> u64 {
+        let buffers = self.buffers.load(Relaxed).max(2 * self.claimed.load(Relaxed));
+        (records() + allocated_elsewhere().saturating_sub(buffers)) as u64
     }
 
     /// Returns the shortage of memory. Every write asks for it.

@@ -262,9 +262,10 @@ impl Link {
             message if message.goes_with_ops() => self.push_behind_ops(encode),
             // Membership messages and reports must arrive in time, even while a large sync fills
             // the data lane.
-            Message::Members(_) | Message::Report { .. } | Message::Swim(_) => {
-                self.control.push_message(encode)
-            }
+            Message::Members(_)
+            | Message::Report { .. }
+            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. }
+            | Message::Swim(_) => self.control.push_message(encode),
             Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::Clock { .. } => self.control.push_message(encode),
             // Send pings with each clock request, to measure the age of the data and the round

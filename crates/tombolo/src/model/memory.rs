@@ -29,6 +29,16 @@ pub(crate) fn warning_while_joining(memory: &MemoryStatus) -> String {
     )
 }
 
+/// Returns the alarm for a table that is kept apart from that of `peer`, because `node` lacks
+/// `bytes` of memory.
+pub(crate) fn cannot_merge(table: &str, peer: &str, node: &str, bytes: u64) -> String {
+    let missing = mebibytes(bytes);
+    format!(
+        "table {table} cannot merge with {peer}'s: {node} lacks at least {missing}, so raise its \
+         max-memory or delete records"
+    )
+}
+
 /// Formats a number of bytes in MiB.
 pub(crate) fn mebibytes(bytes: u64) -> String {
     format!("{} MiB", bytes.div_ceil(1 << 20))

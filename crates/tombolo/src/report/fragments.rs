@@ -40,6 +40,7 @@ fn join(table: &mut TableStatus, other: TableStatus) {
         conflict,
         hidden,
         siblings,
+        given_up,
         ledger,
         progress,
         syncs,
@@ -68,6 +69,9 @@ fn join(table: &mut TableStatus, other: TableStatus) {
     table.conflict = table.conflict.take().or(conflict);
     table.hidden += hidden;
     table.siblings += siblings;
+    for (budget, items) in given_up {
+        *table.given_up.entry(budget).or_default() += items;
+    }
     table.ledger.add(&ledger);
     table.progress = table.progress.take().into_iter().chain(progress).reduce(both);
     for sync in syncs {
@@ -114,6 +118,8 @@ fn add_sync(sync: &mut SyncStatus, other: &SyncStatus) {
 fn add_held(held: &mut HeldStatus, other: HeldStatus) {
     held.since = held.since.min(other.since);
     held.apart |= other.apart;
+    held.shortage =
+        held.shortage.take().into_iter().chain(other.shortage).max_by_key(|it| it.bytes);
     // A preview of the table needs the previews of all fragments.
     held.preview = held.preview.take().zip(other.preview).map(|(one, other)| sum(one, other));
 }

@@ -21,12 +21,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
-    HeldView, Incarnation, JoinState, Known, LinkView, Millis, Node, NodeId, Store, Table,
+    Budget, HeldView, Incarnation, JoinState, Known, LinkView, Millis, Node, NodeId, Store, Table,
     TableView,
 };
 use tombolo_status::{
     ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
-    Status, StrictStatus, TableStatus, Verdict,
+    ShortageStatus, Status, StrictStatus, TableStatus, Verdict,
 };
 
 /// Names of incarnations.
@@ -243,7 +243,7 @@ fn table(
         format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
     });
     let syncs = engine.tables().syncs(view.id);
-    let held = view.held.iter().map(|held| held_status(held, names)).collect();
+    let held = view.held.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
     let paused = shared.access().turnstile().status();
@@ -275,6 +275,7 @@ fn table(
             epoch: view.epoch,
             hidden: table.hidden(),
             siblings: table.sibling_keys(),
+            given_up: given_up(table),
             ledger: ledger_status(table),
             progress: progress(table, |peer| names.name(peer)),
             syncs,
@@ -284,6 +285,12 @@ fn table(
             paused,
         }
     }))
+}
+
+fn given_up<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
+    let overruns = table.overruns();
+    let exceeded = Budget::ALL.into_iter().filter(|budget| overruns.of(*budget) > 0);
+    exceeded.map(|budget| (budget.name().to_owned(), overruns.of(budget))).collect()
 }
 
 /// Combines the progress of a table's syncs. `None` if no sync is bringing records.
@@ -305,12 +312,16 @@ pub(crate) fn progress<S: Store>(
     Some(ProgressStatus { expected, received, since: moment(since), remaining, from })
 }
 
-fn held_status(held: &HeldView, names: &Names) -> HeldStatus {
+fn held_status(held: &HeldView, names: &Names, me: &str) -> HeldStatus {
     let texts = |keys: &[Box<[u8]>]| keys.iter().map(|key| key.to_vec()).collect::<Vec<_>>();
     HeldStatus {
         peer: names.name(held.peer),
         since: moment(held.since),
         apart: held.apart,
+        shortage: held.shortage.map(|shortage| ShortageStatus {
+            node: if shortage.is_here { me.to_owned() } else { names.name(held.peer) },
+            bytes: shortage.bytes,
+        }),
         preview: held.preview.as_ref().map(|(preview, looked)| PreviewStatus {
             looked: moment(*looked),
             adds: preview.adds,

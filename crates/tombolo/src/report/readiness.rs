@@ -1,7 +1,7 @@
 //! Readable reasons why a node is not ready.
 
 use crate::engine::Engine;
-use crate::model::memory::mebibytes;
+use crate::model::memory::{cannot_merge, mebibytes};
 use crate::report;
 use std::time::Duration;
 use tombolo_core::{TableId, TableView, Unready};
@@ -99,7 +99,8 @@ fn text(engine: &Engine, unready: &Unready) -> String {
                 let short = lack_of_memory(engine, &progress);
                 format!("table {} is filled: {}{short}", table(id), how_far(&progress))
             }
-            None => format!("table {} is not filled yet", table(id)),
+            None => shortage(engine, *id)
+                .unwrap_or_else(|| format!("table {} is not filled yet", table(id))),
         },
         Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
         Unready::Mismatch(id) => {
@@ -119,6 +120,15 @@ fn text(engine: &Engine, unready: &Unready) -> String {
 
 fn views_of(engine: &Engine, id: TableId) -> Vec<TableView> {
     engine.table(id).map(|table| engine.views_of(&table)).unwrap_or_default()
+}
+
+/// Describes the lack of memory that keeps a table from its peers, if there is one.
+fn shortage(engine: &Engine, id: TableId) -> Option<String> {
+    let mut held = views_of(engine, id).into_iter().flat_map(|view| view.held);
+    let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortage?)))?;
+    let peer = engine.links().name_of(peer);
+    let node = if shortage.is_here { &engine.me().name } else { &peer };
+    Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortage.bytes))
 }
 
 /// The progress of filling a table, all its fragments together.

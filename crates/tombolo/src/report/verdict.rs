@@ -1,5 +1,6 @@
 //! The verdict on the cluster's state, as one word and as a summary line.
 
+use crate::model::memory::cannot_merge;
 use std::time::SystemTime;
 use tombolo_core::some_of;
 use tombolo_core::{Evidence, MemberState};
@@ -22,17 +23,23 @@ pub(crate) fn of(
         let ago = seconds(member, now);
         format!("{name} is down for {ago} s: {}", reason(member.evidence))
     });
-    let incomplete = tables.iter().filter(|table| !table.complete).map(|table| {
-        if table.paused.is_some() {
-            return format!("table {} is paused on this node", table.name);
-        }
-        format!("table {} is not yet synced with {}", table.name, table.missing.join(" and "))
-    });
+    // A table that lacks the memory to be filled does not converge.
+    let is_short = |table: &TableStatus| table.held.iter().any(|held| held.shortage.is_some());
+    let incomplete =
+        tables.iter().filter(|table| !table.complete && !is_short(table)).map(|table| {
+            if table.paused.is_some() {
+                return format!("table {} is paused on this node", table.name);
+            }
+            format!("table {} is not yet synced with {}", table.name, table.missing.join(" and "))
+        });
     let catching_up = tables.iter().filter(|table| table.complete && table.catching_up);
     let catching_up = catching_up.map(|table| format!("table {} is catching up", table.name));
     let held = tables.iter().flat_map(|table| {
         let held = table.held.iter().filter(|held| held.apart);
-        held.map(|held| format!("table {} is kept apart from {}'s", table.name, held.peer))
+        held.map(|held| match &held.shortage {
+            Some(short) => cannot_merge(&table.name, &held.peer, &short.node, short.bytes),
+            None => format!("table {} is kept apart from {}'s", table.name, held.peer),
+        })
     });
     let apart = held.chain(tables.iter().filter_map(|table| {
         table.conflict.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))

@@ -19,10 +19,10 @@ const PATIENCE: Duration = Duration::from_millis(20);
 pub(crate) struct Caches(RwLock<BTreeMap<TableId, Weak<SharedTable>>>);
 
 impl Caches {
-    /// Evicts about `bytes` bytes, from any of the tables.
-    pub(crate) fn evict(&self, bytes: usize) {
+    /// Evicts about `bytes` bytes, from any of the tables. Returns false if there is no table.
+    pub(crate) fn evict(&self, bytes: usize) -> bool {
         let first = self.0.read().values().find_map(Weak::upgrade);
-        first.into_iter().for_each(|table| table.write(|writer| writer.evict(bytes)));
+        first.inspect(|table| table.write(|writer| writer.evict(bytes))).is_some()
     }
 
     /// Evicts the keys that the write to another table has displaced.

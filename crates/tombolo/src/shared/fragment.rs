@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 use tombolo_core::{Declaration, Entry, EntryRef, Millis, fragment_of};
-use tombolo_data::{Collection, Records, Rules, Sampled, TransactionError, Usage};
+use tombolo_data::{Collection, Due, Records, Rules, Sampled, TransactionError, Usage};
 use tombolo_store::Reader;
 
 /// Number of bits in a scan's cursor that hold the position in a fragment. The bits above them hold
@@ -106,7 +106,7 @@ impl Records for Fragments<'_> {
         u64::from(fragment_of(key, self.of)) << POSITION_BITS | position
     }
 
-    fn due(&self, _: Millis, _: usize) -> Vec<Box<[u8]>> {
+    fn due(&self, _: Option<&Due>, _: Millis, _: usize) -> Vec<Due> {
         Vec::new()
     }
 

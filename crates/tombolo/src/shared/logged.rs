@@ -27,7 +27,7 @@ impl SharedTable {
     /// Returns true if an entry at `time` would make a key expire, or one is still to be freed.
     pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
         let time = time.max(self.now());
-        self.peek(|table| table.has_expired(time)) || !self.records.due(time, 1).is_empty()
+        self.peek(|table| table.has_expired(time)) || !self.records.due(None, time, 1).is_empty()
     }
 
     /// Begins a round at `time`, whose entry is appended to `entry`.

@@ -37,7 +37,7 @@ use parts::lines::Lines;
 use parts::lock::BellLock;
 use parts::machine::Machine;
 use parts::time::Time;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU16};
 use std::sync::{Arc, Weak};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -55,18 +55,31 @@ pub(crate) struct Common {
     pub(crate) memory: Arc<Memory>,
     pub(crate) caches: Arc<Caches>,
     pub(crate) lists: Lists,
+    /// The level of the protocol that the node writes.
+    level: Arc<AtomicU16>,
     /// Cancelled when the node ends.
     pub(crate) running: CancellationToken,
 }
 
 impl Common {
-    pub(crate) fn new(functions: Arc<Functions>, max_memory: Option<u64>) -> Common {
+    /// Returns the level of the protocol that the node writes.
+    #[inline]
+    pub(crate) fn level(&self) -> u16 {
+        self.level.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    pub(crate) fn new(
+        functions: Arc<Functions>,
+        max_memory: Option<u64>,
+        level: Arc<AtomicU16>,
+    ) -> Common {
         Common {
             mesh: Arc::default(),
             functions,
             memory: Arc::new(Memory::new(max_memory)),
             caches: Arc::default(),
             lists: Lists::default(),
+            level,
             running: CancellationToken::new(),
         }
     }
@@ -360,7 +373,15 @@ impl SharedTable {
 
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
-        self.machine.lock().upkeep(steady(), self.now(), may_sweep)
+        let mut machine = self.machine.lock();
+        let has_more = machine.upkeep(steady(), self.now(), may_sweep);
+        machine.warn_of_overruns(self.name());
+        has_more
+    }
+
+    /// Returns true if a collection has an expiry.
+    pub(crate) fn has_deadlines(&self) -> bool {
+        !tombolo_data::Records::due(&self.records, None, Millis(u64::MAX), 1).is_empty()
     }
 
     /// Does one step of the upkeep of collections.

@@ -76,6 +76,7 @@ impl SharedTable {
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
         let (table, keyspace, peers) = machine.writing();
+        keyspace.set_level(self.common.level());
         let pressure = self.pressure();
         let room = self.memory().room();
         let (now, steady) = now_and_nanos();

@@ -152,7 +152,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<Checked, Unusabl
             }
             (Stage::Begin, Message::Sync { body: SyncBody::Begin(_), .. })
             | (Stage::Walk, Message::Sync { body: SyncBody::Chunk(_), .. }) => Stage::Walk,
-            (Stage::Walk, Message::Sync { body: SyncBody::Done { .. }, .. }) => Stage::End,
+            (Stage::Walk, Message::Sync { body: SyncBody::Done(_), .. }) => Stage::End,
             _ => Err(content(format!("another message stands where its {stage:?} should")))?,
         };
         Ok(())

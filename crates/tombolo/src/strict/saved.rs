@@ -114,7 +114,7 @@ fn install_table(table: Option<&SharedTable>, from: &mut dyn Read) -> io::Result
             return Err(malformed());
         };
         match (body, &mut installing) {
-            (SyncBody::Done { .. }, _) => break,
+            (SyncBody::Done(_), _) => break,
             (SyncBody::Chunk(chunk), Some((table, installed))) => table.peek(|machine| {
                 for found in &chunk.keys {
                     found

@@ -62,7 +62,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Value that the key still holds.
         value: V,
     },
-    /// The key shows its value again, because the node that wrote it is up.
+    /// The key shows its value again, because the node that wrote it is up. In a database this
+    /// comes only for the lifetime of a collection, when that has expired.
     Shown {
         /// The key.
         key: K,

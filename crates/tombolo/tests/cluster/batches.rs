@@ -151,13 +151,15 @@ async fn a_batch_of_any_size_is_seen_whole_and_the_writes_behind_it_need_no_sync
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_record_by_record() {
+async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_by_a_sync_once_it_has_room() {
     let a = start("a", &[]).await;
     let b = builder("b").max_memory(1 << 20).join([a.status().address]).start().await.unwrap();
     let nodes = [a, b];
     whole(&nodes).await;
     let tables = crate::common::tables(&nodes, "t").await;
     write(&tables[0], 1, 24 << 20);
+    until("it does not fit", || nodes[1].status().verdict_line.contains("b lacks at least")).await;
+    nodes[1].set_max_memory(None);
     until("it is there", || tables[1].len() == 3).await;
     let status = nodes[1].status();
     assert_eq!(status.links[0].ops_in, 0, "a sync brought it");

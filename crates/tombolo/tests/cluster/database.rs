@@ -110,10 +110,8 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
         transact(database.raw(), expire).unwrap();
     };
     expire(&a, 1);
-    let expiring = a.raw().fingerprint();
     expire(&b, 3_600_000);
     until("it is over on one side", || a.set::<String>("likes").len() == Ok(0)).await;
-    until("upkeep has confirmed the end", || a.raw().fingerprint() != expiring).await;
     a.set::<String>("likes").insert("bob").await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;

@@ -127,8 +127,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "4c: what is above S is not sent",
         seeds: 4000,
         file: "sync/response.rs",
-        right: "let found = read(store, &self.asker, &key);",
-        wrong: "let mut found = read(store, &self.asker, &key);\n\
+        right: "let found = read(replica, &self.asker, &key);",
+        wrong: "let mut found = read(replica, &self.asker, &key);\n\
                 found.entries.retain(|entry| self.seen.covers(entry.dot));",
     },
     Mutant {

@@ -296,9 +296,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "restart: a snapshot has no removed_ahead",
         seeds: 0,
         file: "table/snapshot.rs",
-        right: "self.on_done(RECORD, session, live, removed_ahead, now);",
-        wrong: "let _ = removed_ahead;\n\
-                self.on_done(RECORD, session, live, Vec::new(), now);",
+        right: "self.on_done(RECORD, session, end, now);",
+        wrong: "self.on_done(RECORD, session, SyncEnd { removed_ahead: Vec::new(), ..end }, now);",
     },
     Mutant {
         name: "14: a new peer is not told which tables were dropped",

@@ -4,6 +4,7 @@
 
 mod declarations;
 mod level15;
+mod memory;
 mod opening;
 mod operations;
 mod status;
@@ -230,7 +231,7 @@ impl<T: Tables> Node<T> {
         let awake = self.cx.attention.attend();
         let is_synced = |id: &TableId| !self.cx.catalog[*id].declaration.is_strict();
         let synced: Vec<TableId> = awake.iter().copied().filter(is_synced).collect();
-        self.replication.tick(&mut self.cx, now, &synced);
+        self.replication.tick(&mut self.cx, now, &synced, |peer, id| self.holds.is_short(peer, id));
         self.holding(now).tick(&awake);
         if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
             self.replication.report(&mut self.cx, &synced);

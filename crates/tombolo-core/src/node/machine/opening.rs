@@ -69,7 +69,10 @@ impl<T: Tables> Node<T> {
 
     /// Begins to fill the empty tables among `concerned`.
     pub(super) fn fill_tables(&mut self, now: Millis, concerned: &[TableId]) {
-        if !self.cx.join.has_started() {
+        // The old content of other tables may take the room that these need (rule 19).
+        let waits =
+            || self.replication.is_restoring(&self.cx) && self.cx.catalog.host().memory().is_some();
+        if !self.cx.join.has_started() || waits() {
             return;
         }
         for id in concerned.iter().copied() {
@@ -104,8 +107,9 @@ impl<T: Tables> Node<T> {
         let awaits = self.awaits_declaration(now, id);
         // No peer can fill the table: no peer was ever linked, all linked peers declare the table
         // differently, or the link broke during the first sync and no peer came back.
-        let nobody =
-            !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
+        let nobody = !state.has_peers()
+            && !self.holds.peers(id).any(|peer| self.holds.is_short(peer, id))
+            && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
         !awaits && (state.is_filled(&self.cx) || nobody)
     }
 

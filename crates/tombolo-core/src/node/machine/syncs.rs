@@ -46,6 +46,8 @@ impl<T: Tables> Node<T> {
                     self.leaders.open_copies(table),
                 );
             }
+            Finished::Surveyed(need) => self.on_surveyed(now, peer, table, need),
+            Finished::Pruned => self.replication.ask(&mut self.cx, now, peer, table),
             Finished::Looked(preview) => self.holding(now).on_looked(peer, table, preview),
             Finished::Exclusive(exclusive) => self.cx.effects.override_writes(table, exclusive),
             Finished::Overridden => self.holding(now).release(peer, table),
@@ -93,10 +95,16 @@ impl<T: Tables> Node<T> {
         session: u64,
         body: SyncBody,
     ) {
+        if let SyncBody::Full { missing } = body {
+            return self.on_full(now, from, table, missing);
+        }
         // A request for a join says that the peer does not hold its table apart any more. A preview
         // changes nothing, so a held peer gets a response to it.
         if matches!(&body, SyncBody::Ask(ask) if ask.purpose != Purpose::Look) {
-            self.holding(now).on_join(from, table);
+            // The request may have crossed the message that the memory is full.
+            if !self.holds.is_short(from, table) {
+                self.holding(now).on_join(from, table);
+            }
             if self.holds.withholds(from, table) {
                 return;
             }

@@ -187,7 +187,8 @@ impl Names {
                 format!("begin, seen other than yours {seen}, {} to come", begin.lacking)
             }
             SyncBody::Chunk(chunk) => self.chunk(chunk),
-            SyncBody::Done { live, removed_ahead } => {
+            SyncBody::Offer | SyncBody::Full { .. } => body.to_string(),
+            SyncBody::Done(tombolo_core::SyncEnd { live, removed_ahead, .. }) => {
                 let set = |set: &LiveSet| {
                     let live = self.dot_set(set.origin, &set.live);
                     format!("[{}: {live}]", self.node(set.origin))
@@ -280,6 +281,7 @@ impl Names {
             Notice::Apart { table, peer } => {
                 format!("warns: {} is kept apart from {}'s", self.table(*table), self.node(*peer))
             }
+            Notice::Short { .. } => unreachable!("no script limits the memory"),
             Notice::Rejoined { table, peer } => {
                 format!("joins {} with {}'s", self.table(*table), self.node(*peer))
             }

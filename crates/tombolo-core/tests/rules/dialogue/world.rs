@@ -277,6 +277,7 @@ impl World {
                 Effect::Override { table, exclusive } => {
                     self.override_writes(name, table, &exclusive)
                 }
+                Effect::Evict { .. } => panic!("no script limits the memory"),
                 Effect::Serve { .. } | Effect::Answered { .. } => {
                     panic!("no script asks for atomic operations")
                 }

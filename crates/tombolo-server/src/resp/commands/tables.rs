@@ -137,11 +137,16 @@ fn table(reply: &mut Reply, table: &TableStatus) {
 }
 
 fn held(reply: &mut Reply, held: &HeldStatus) {
-    reply.map(4);
+    reply.map(5);
     reply.field("peer").text(&held.peer);
     reply.field("since").unsigned(millis(held.since));
     reply.field("apart").boolean(held.apart);
     reply.field("preview").or_null(held.preview.as_ref(), preview);
+    reply.field("shortage").or_null(held.shortage.as_ref(), |reply, shortage| {
+        reply.map(2);
+        reply.field("node").text(&shortage.node);
+        reply.field("bytes").unsigned(shortage.bytes);
+    });
 }
 
 fn preview(reply: &mut Reply, preview: &PreviewStatus) {

@@ -69,16 +69,21 @@ impl Endings {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [Name] {
-        self.expired.remove(key);
+        let was_reported = self.expired.remove(key) == Some(true);
+        let report = if was_reported { &[] } else { EXPIRED };
+        if matches!(event, WatchEvent::Shown { .. }) {
+            self.expired.insert(Arc::clone(key), true);
+            return report;
+        }
         let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
             return &[];
         };
         if subject.is_removal(value) {
-            // The lifetime of a deleted collection ends too. Report an expiry only if records
-            // remain, or else when the delete of one follows.
+            // At level 15 the leader confirms the end, also that of a deleted collection. Report an
+            // expiry only if records remain, or else when the delete of one follows.
             let has_remains = table.look(|at| at.has_remains(key));
-            self.expired.insert(Arc::clone(key), has_remains);
-            return if has_remains { EXPIRED } else { &[] };
+            self.expired.insert(Arc::clone(key), has_remains || was_reported);
+            return if has_remains { report } else { &[] };
         }
         if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
     }

@@ -312,7 +312,7 @@ fn on_frame(
 /// Returns true if the message is a piece of a sync's response.
 fn is_piece(message: &Message) -> bool {
     let Message::Sync { body, .. } = message else { return false };
-    matches!(body, SyncBody::Chunk(_) | SyncBody::Done { .. })
+    matches!(body, SyncBody::Chunk(_) | SyncBody::Done(_))
 }
 
 /// Loads the records of a sync piece's keys into the CPU cache, as [`take_in_ops`] does for ops.

@@ -6,7 +6,7 @@ use crate::mesh::send_ops;
 use crate::shared::lists::{Entrance, Lists};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{Evict, Millis, OpRef, Sweep, Table, TableId};
+use tombolo_core::{Budget, Evict, Millis, OpRef, Overruns, Sweep, Table, TableId};
 use tombolo_data::{Keyspace, Outbox, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
@@ -20,6 +20,8 @@ pub(in crate::shared) struct Machine {
     records: Reader,
     /// True while the table is among the caches of the node.
     is_cache: bool,
+    /// The overruns at the last alarm of each budget.
+    alarmed: Overruns,
     leads: Arc<AtomicBool>,
     collected: Entrance,
     stirred: Entrance,
@@ -101,6 +103,7 @@ impl Machine {
             lines: Lines::default(),
             records,
             is_cache: false,
+            alarmed: Overruns::default(),
             leads,
             collected: lists.collected.entrance(id),
             stirred: lists.stirred.entrance(id),
@@ -190,6 +193,27 @@ impl Machine {
             && is_open
             && if rules.is_ordered { self.table.leads() } else { !self.table.is_paused() };
         (std::mem::replace(&mut self.is_cache, is_cache) != is_cache).then_some(is_cache)
+    }
+
+    /// Logs the budgets that were exceeded: at the first item, and whenever there are ten times as
+    /// many.
+    pub(in crate::shared) fn warn_of_overruns(&mut self, table: &str) {
+        let overruns = self.table.overruns();
+        for budget in Budget::ALL {
+            let items = overruns.of(budget);
+            let alarmed = self.alarmed.of(budget);
+            if items > 10 * alarmed {
+                self.alarmed.add(budget, items - alarmed);
+                tracing::warn!(
+                    table,
+                    budget = budget.name(),
+                    items,
+                    "the table gives up what it has kept for a node that is away. If that node \
+                     was written to, {}",
+                    budget.risk()
+                );
+            }
+        }
     }
 
     /// Does one step of the core's upkeep. Returns true if the current round has more to do.

@@ -38,6 +38,7 @@ const TELLING: u64 = 20;
 pub(in crate::engine) struct Watch {
     alarm: Alarm,
     slack: Slack,
+    strain: Strain,
     /// The task that returns free memory to the system.
     trimming: Option<Blocking<()>>,
 }
@@ -51,7 +52,7 @@ impl Tables {
         watch: &mut Watch,
         is_joining: bool,
     ) -> bool {
-        let Watch { alarm, slack, trimming } = watch;
+        let Watch { alarm, slack, strain, trimming } = watch;
         let memory = self.memory_status();
         let elsewhere = tombolo_store::allocated_elsewhere();
         let limit = memory.limit.map_or(usize::MAX, |limit| limit as usize);
@@ -68,10 +69,11 @@ impl Tables {
             tracing::warn!("{warning}");
         }
         // Eviction by writes is not keeping up, for example because the limit was lowered.
-        if self.memory.is_very_short() {
+        let has_risen = strain.has_risen(self.memory.records(), limit);
+        strain.is_evicting = (strain.is_evicting || has_risen && !is_joining)
+            && self.memory.is_very_short()
             // That is the part of the limit that `Memory::is_very_short` requires to be free.
-            self.caches.evict(limit / 128);
-        }
+            && self.caches.evict(limit / 128);
         true
     }
 
@@ -151,6 +153,25 @@ impl Slack {
             self.most = elsewhere;
         }
         is_due
+    }
+}
+
+/// The cause of eviction in the background. A node whose records do not grow must not begin with it
+/// only because it has become a leader: its deletes would reach the others after a split.
+#[derive(Default)]
+struct Strain {
+    records: usize,
+    limit: usize,
+    is_evicting: bool,
+}
+
+impl Strain {
+    /// Returns true if the `records` have grown since the last call, or the `limit` has fallen.
+    fn has_risen(&mut self, records: usize, limit: usize) -> bool {
+        let has_risen = records > self.records || limit < self.limit;
+        self.records = records;
+        self.limit = limit;
+        has_risen
     }
 }
 

@@ -1,5 +1,6 @@
 //! Registry of a node's tables, for its threads and for the node machine.
 
+use crate::mesh::profile::Profile;
 use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
@@ -7,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, Kind, Limits, NewTable, Table, TableId, Tables};
+use tombolo_core::{Incarnation, Kind, Limits, MemoryUse, NewTable, Table, TableId, Tables};
 use tombolo_store::{ConcurrentStore, Order, Records};
 
 /// The index of the tables, one entry for each fragment. Only [`Host`] adds and removes them.
@@ -36,6 +37,8 @@ pub(crate) struct Host {
     pub(crate) limits: Limits,
     pub(crate) registry: Arc<Registry>,
     pub(crate) common: Common,
+    /// Says if the cluster is new, and so has no node of an older release.
+    pub(crate) profile: Arc<Mutex<Profile>>,
 }
 
 impl Host {
@@ -151,6 +154,17 @@ impl Tables for Host {
 
     fn is_taken(&self, id: TableId) -> bool {
         self.registry.by_id.pin().contains_key(&id)
+    }
+
+    fn memory(&self) -> Option<MemoryUse> {
+        let limit = self.common.memory.limit()?;
+        let may_hold = self.common.level() > 15 || self.profile.lock().is_new;
+        Some(MemoryUse { used: self.common.memory.used_now(), limit, may_hold })
+    }
+
+    fn evictable(&self, id: TableId) -> u64 {
+        let tables = self.registry.by_id.pin();
+        tables.get(&id).map_or(0, |table| table.write(|writer| writer.evictable() as u64))
     }
 
     fn take_stirred(&mut self) -> Vec<TableId> {

@@ -1,0 +1,240 @@
+//! Nodes that return after a long absence, to keys that expire and to a memory that is full.
+
+use crate::common::{
+    Node, PATIENCE, free_ports, trio, wait_for, wait_until, wait_until_equal, wait_until_whole,
+};
+use rustix::process::Signal;
+use std::ops::Range;
+use std::path::Path;
+use tombolo_cli::client::{Client, Reply};
+
+const LIMIT: u64 = 48 << 20;
+
+const VALUE: usize = 20_000;
+
+/// Number of values that take a hundredth of [`LIMIT`].
+const PERCENT: usize = LIMIT as usize / VALUE / 100;
+
+fn connect(node: &Node) -> Client {
+    Client::connect(&node.resp(), PATIENCE).unwrap()
+}
+
+/// Sends a line for each number, which takes the place of `#`. `$` stands for a large value.
+fn each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
+    let value = "x".repeat(VALUE);
+    let lines: Vec<String> =
+        numbers.map(|it| line.replace('#', &it.to_string()).replace('$', &value)).collect();
+    let mut client = connect(node);
+    let mut replies = Vec::new();
+    for lines in lines.chunks(50) {
+        let commands: Vec<Vec<&str>> = lines.iter().map(|it| it.split(' ').collect()).collect();
+        replies.extend(client.pipeline(&commands).unwrap());
+    }
+    let error = replies.iter().find(|reply| matches!(reply, Reply::Error(_)));
+    assert!(error.is_none(), "{error:?}");
+    replies
+}
+
+/// Cuts the last node off from the others.
+fn split(nodes: &[Node; 3]) {
+    for (node, peer) in [(2, "n1"), (2, "n2"), (0, "n3"), (1, "n3")] {
+        let path = format!("/api/v1/drills/cut?peer={peer}");
+        assert_eq!(nodes[node].request("POST", &path).code, 200);
+    }
+    wait_until("the split", || nodes[2].status().is_some_and(|view| view.links.is_empty()));
+}
+
+fn heal(nodes: &[Node]) {
+    for node in nodes {
+        assert_eq!(node.request("POST", "/api/v1/drills/heal").code, 200);
+    }
+}
+
+/// Returns the highest resident size that the process ever had, without the program's code.
+fn peak(node: &Node) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
+    let bytes = |name| {
+        let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
+    };
+    bytes("VmHWM:").saturating_sub(bytes("RssFile:"))
+}
+
+/// Checks the bound of docs/memory.md.
+fn assert_within_bound(nodes: &[Node]) {
+    for node in nodes {
+        assert!(peak(node) < LIMIT * 11 / 10 + (25 << 20), "{} bytes", peak(node));
+    }
+}
+
+/// Two nodes that keep their files in a folder, and can start again.
+struct Pair<'a> {
+    folder: &'a Path,
+    ports: [u16; 2],
+    flags: &'a [&'a str],
+}
+
+impl Pair<'_> {
+    fn start(&self, at: usize) -> Node {
+        let name = format!("n{at}");
+        let dir = self.folder.join(&name);
+        let join = self.ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
+        let usual = ["--drills", "--join", &join, "--data-dir", dir.to_str().unwrap()];
+        Node::start_on(self.ports[at], &name, &[&usual[..], self.flags].concat())
+    }
+}
+
+fn stop(node: &mut Node) {
+    node.process.signal(Signal::TERM);
+    assert_eq!(node.process.wait().code(), Some(0));
+}
+
+fn records(node: &Node) -> Option<usize> {
+    Some(node.status()?.tables.iter().map(|table| table.records).sum())
+}
+
+#[test]
+fn a_node_without_clients_deletes_no_key_that_the_others_have_renewed() {
+    // More than the budget of leftovers holds.
+    const KEYS: Range<usize> = 0..2_000;
+    let nodes = trio(&["--drills"]);
+    for line in ["HSET h# a 1 b 2", "HINCRBY h# c 3", "RPUSH l# a b", "ZADD z# 1 a", "INCR c#"] {
+        each(&nodes[0], KEYS, line);
+    }
+    each(&nodes[0], 0..2, "XADD s# * a b");
+    let expire_all = |key: &str, command: &str| {
+        let numbers = if key == "s" { 0..2 } else { KEYS };
+        each(&nodes[0], numbers, &command.replace('?', &format!("{key}#")))
+    };
+    wait_until_equal(&nodes);
+    // The deadline is long enough for a slow machine. Only the idle node lets it pass.
+    for key in ["h", "l", "z", "c", "s"] {
+        expire_all(key, "EXPIRE ? 10");
+    }
+    split(&nodes);
+    let kept = ["h", "l", "s"].map(|key| expire_all(key, "PERSIST ?"));
+    let renewed = ["z", "c"].map(|key| expire_all(key, "EXPIRE ? 9000"));
+    each(&nodes[0], 0..1, "DEL h#");
+    // Only lifetimes may be left.
+    let lifetimes = 4 * KEYS.len() + 2;
+    wait_until("the members are freed", || records(&nodes[2]).is_some_and(|it| it <= lifetimes));
+    heal(&nodes);
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    let alive = |replies: &[Reply], from: usize, size| {
+        let sizes = replies.iter().map(|it| if *it == Reply::Integer(1) { size } else { 0 });
+        sizes.skip(from).map(Reply::Integer).collect::<Vec<_>>()
+    };
+    for node in &nodes {
+        assert_eq!(each(node, 1..KEYS.end, "HLEN h#"), alive(&kept[0], 1, 3));
+        assert_eq!(each(node, KEYS, "LLEN l#"), alive(&kept[1], 0, 2));
+        assert_eq!(each(node, 0..2, "XLEN s#"), alive(&kept[2], 0, 1));
+        assert_eq!(each(node, KEYS, "ZCARD z#"), alive(&renewed[0], 0, 1));
+        assert_eq!(each(node, KEYS, "EXISTS c#"), alive(&renewed[1], 0, 1));
+        assert_eq!(node.call(&["EXISTS", "h0"]), Reply::Integer(0), "a logout stays a logout");
+    }
+}
+
+#[test]
+fn a_node_with_an_old_snapshot_starts_and_keeps_its_own_writes() {
+    let folder = tempfile::tempdir().unwrap();
+    let flags = ["--max-memory", &LIMIT.to_string()];
+    let pair = Pair { folder: folder.path(), ports: [free_ports(3), free_ports(3)], flags: &flags };
+    let mut nodes = [0, 1].map(|at| pair.start(at));
+    wait_until_whole(&nodes);
+    each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
+    assert_eq!(nodes[1].request("POST", "/api/v1/drills/cut?peer=n0").code, 200);
+    wait_until("the split", || nodes[1].status().is_some_and(|view| view.links.is_empty()));
+    each(&nodes[1], 0..1, "SET own# write");
+    stop(&mut nodes[1]);
+    each(&nodes[0], 0..75 * PERCENT, "LPOP jobs");
+    each(&nodes[0], 0..75 * PERCENT, "RPUSH jobs $");
+    nodes[1] = pair.start(1);
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_eq!(nodes[0].call(&["EXISTS", "own0"]), Reply::Integer(1));
+    assert_eq!(nodes[1].call(&["LLEN", "jobs"]), Reply::Integer(75 * PERCENT as i64));
+    assert_within_bound(&nodes[1..]);
+}
+
+#[test]
+fn a_full_cache_evicts_as_it_merges() {
+    let limit = LIMIT.to_string();
+    let nodes = trio(&["--drills", "--max-memory", &limit, "--maxmemory-policy", "allkeys-lru"]);
+    split(&nodes);
+    each(&nodes[0], 0..110 * PERCENT, "SET left# $");
+    each(&nodes[2], 0..110 * PERCENT, "SET right# $");
+    heal(&nodes);
+    let value = "x".repeat(VALUE);
+    for number in 0..10 * PERCENT {
+        // A leader waits for its syncs, but no write is refused for lack of memory.
+        let reply = nodes[1].call(&["SET", &format!("meanwhile{number}"), &value]);
+        assert!(!matches!(&reply, Reply::Error(it) if it.starts_with("OOM")), "{reply:?}");
+        if reply != Reply::Simple("OK".into()) {
+            break;
+        }
+    }
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    each(&nodes[1], 0..10 * PERCENT, "SET afterwards# $");
+    assert!(records(&nodes[0]) > Some(30 * PERCENT), "{:?} are left", records(&nodes[0]));
+    assert_within_bound(&nodes);
+}
+
+#[test]
+fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room() {
+    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    split(&nodes);
+    each(&nodes[0], 0..75 * PERCENT, "SET left# $");
+    each(&nodes[2], 0..75 * PERCENT, "SET right# $");
+    heal(&nodes);
+    for node in &nodes {
+        let shortage = wait_for("the alarm", || {
+            let status = node.status().filter(|it| it.verdict_line.contains("cannot merge"))?;
+            status.tables.into_iter().flat_map(|table| table.held).find_map(|held| held.shortage)
+        });
+        assert!((LIMIT * 4 / 10..LIMIT).contains(&shortage.bytes), "{shortage:?}");
+        node.process.wait_for_output("lacks at least");
+    }
+    assert_within_bound(&nodes);
+    // Both sides go on. The other one learns by its next survey that less is to come.
+    each(&nodes[2], 10 * PERCENT..75 * PERCENT, "DEL right#");
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_eq!(nodes[1].call(&["DBSIZE"]), Reply::Integer(85 * PERCENT as i64));
+}
+
+#[test]
+fn eviction_finds_the_few_keys_that_expire() {
+    let flags = ["--max-memory", &LIMIT.to_string(), "--maxmemory-policy", "volatile-lru"];
+    let node = Node::start("one", &flags);
+    node.wait_until_ready();
+    let pairs: Vec<String> = (0..100).map(|at| format!("k#:{at} v")).collect();
+    each(&node, 0..2_500, &format!("MSET {}", pairs.join(" ")));
+    let mut client = connect(&node);
+    let page = "x".repeat(300_000);
+    for number in 0..300 {
+        let reply = client.call(&["SET", &format!("page{number}"), &page, "EX", "3600"]).unwrap();
+        assert_eq!(reply, Reply::Simple("OK".into()), "page {number}");
+    }
+}
+
+#[test]
+fn tombstones_beyond_their_budget_raise_an_alarm() {
+    let nodes = trio(&["--drills"]);
+    let create = ["TOMBOLO", "CREATE", "flags", "POLICY", "last_writer_wins"];
+    assert_eq!(nodes[0].call(&create), Reply::Simple("OK".into()));
+    wait_until_whole(&nodes);
+    split(&nodes);
+    let mut client = connect(&nodes[0]);
+    client.call(&["SELECT", "flags"]).unwrap();
+    for first in (0..20_000).step_by(200) {
+        let keys: Vec<String> = (first..first + 200).map(|number| number.to_string()).collect();
+        let writes = keys.iter().flat_map(|key| [vec!["SET", key, "v"], vec!["DEL", key]]);
+        client.pipeline(&writes.collect::<Vec<_>>()).unwrap();
+    }
+    nodes[0].process.wait_for_output("deleted keys may return with an older write");
+    let metrics = nodes[0].request("GET", "/metrics").body;
+    assert!(metrics.contains("tombolo_table_given_up_total{table=\"default\"} 0"), "{metrics}");
+    assert!(!metrics.contains("tombolo_table_given_up_total{table=\"flags\"} 0"), "{metrics}");
+}

@@ -1,0 +1,70 @@
+//! The budgets that bound what a table remembers for other nodes, and the losses beyond them.
+
+/// A kind of state that a table keeps for an absent node, as far as it fits a budget.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Budget {
+    /// The leftovers of expired and deleted keys that an absent member may have.
+    Leftovers,
+    /// The dots of expired members that a forgotten node may have renewed (rule 18).
+    Reclaimed,
+    /// The tombstones of a table whose last writer wins (rule 7).
+    Tombstones,
+    /// The deletes that renewals are checked against (rule 9).
+    Deletes,
+    /// The clear markers of large collections (rule 15).
+    Markers,
+    /// The gaps in a stream that a consumer group has yet to go back to.
+    Gaps,
+}
+
+impl Budget {
+    /// All budgets.
+    pub const ALL: [Budget; 6] = [
+        Budget::Leftovers,
+        Budget::Reclaimed,
+        Budget::Tombstones,
+        Budget::Deletes,
+        Budget::Markers,
+        Budget::Gaps,
+    ];
+
+    /// The name in the status and the metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Budget::Leftovers => "leftovers",
+            Budget::Reclaimed => "reclaimed",
+            Budget::Tombstones => "tombstones",
+            Budget::Deletes => "deletes",
+            Budget::Markers => "markers",
+            Budget::Gaps => "gaps",
+        }
+    }
+
+    /// The fault that a merge may have once the budget is exceeded.
+    pub fn risk(self) -> &'static str {
+        match self {
+            Budget::Leftovers => "deleted increments may return, and renewed keys may lack members",
+            Budget::Reclaimed => "keys that a forgotten node has renewed may lose members",
+            Budget::Tombstones => "deleted keys may return with an older write",
+            Budget::Deletes => "deleted keys may return with a renewal",
+            Budget::Markers => "members of deleted collections may return",
+            Budget::Gaps => "a group may not deliver entries that return",
+        }
+    }
+}
+
+/// For each budget, the number of items that were given up while another node could need them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Overruns([u64; Budget::ALL.len()]);
+
+impl Overruns {
+    /// The number of items that `budget` has given up.
+    pub fn of(self, budget: Budget) -> u64 {
+        self.0[budget as usize]
+    }
+
+    /// Counts `items` more for `budget`.
+    pub fn add(&mut self, budget: Budget, items: u64) {
+        self.0[budget as usize] += items;
+    }
+}

@@ -1,0 +1,64 @@
+//! The decisions about a sync that does not fit into the memory as it comes (rule 19).
+
+use super::Node;
+use crate::id::{Incarnation, TableId};
+use crate::node::host::Tables;
+use crate::node::replication::Admission;
+use crate::sync::Need;
+use crate::time::Millis;
+
+impl<T: Tables> Node<T> {
+    /// Lets the join with `peer` go on, or holds the peer apart, now that its `need` is known.
+    pub(super) fn on_surveyed(&mut self, now: Millis, peer: Incarnation, id: TableId, need: Need) {
+        let memory = self.cx.catalog.host().memory();
+        let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
+        let is_stuck = self.replication[id].admission(peer).is_some() && !need.has_merged;
+        // If the peer has all that is here, it has made the room already, or the limits differ.
+        let cache = need.has_own_records.then(|| self.cache_for(id, missing)).flatten();
+        let is_open = |cache: &TableId| self.cx.catalog[*cache].writable;
+        let is_held = self.holds.has(peer, id);
+        let admission = match cache.filter(is_open) {
+            Some(cache) if !is_stuck => Some(Admission::Evicting(cache)),
+            _ if missing == 0 && !is_stuck => Some(Admission::Pruned),
+            _ if missing == 0 || memory.is_some_and(|it| !it.may_hold) => Some(Admission::Forced),
+            _ => None,
+        };
+        if let Some(admission) = admission.filter(|_| !is_held) {
+            return self.replication.admit(&self.cx, peer, id, admission);
+        }
+        self.cx.catalog.with(id, |table| table.abandon(peer));
+        // A node that starts evicts nothing. It asks again while the peer takes its records.
+        let peer_evicts = cache.is_some_and(|cache| !self.cx.catalog[cache].writable);
+        if is_held && (admission.is_some() || peer_evicts) {
+            self.holding(now).on_room(peer, id);
+        } else if !peer_evicts {
+            self.stop_replicating(peer, id);
+            self.holding(now).on_need(peer, id, need.bytes);
+        }
+    }
+
+    /// Holds a table apart from `peer`, which lacks `missing` bytes to merge it.
+    pub(super) fn on_full(&mut self, now: Millis, peer: Incarnation, id: TableId, missing: u64) {
+        let is_news = missing > 0 || self.holds.is_short(peer, id);
+        if is_news && self.shares(peer, id) && !self.cx.catalog[id].declaration.is_strict() {
+            self.stop_replicating(peer, id);
+            self.holding(now).on_full(peer, id, missing);
+        }
+    }
+
+    fn stop_replicating(&mut self, peer: Incarnation, id: TableId) {
+        if self.replication[id].has_peer(peer) {
+            self.part_from(peer, id);
+        }
+    }
+
+    /// Returns the table that can free `missing` bytes for the table `id`. That is the table itself
+    /// if it can evict at all, because the keys that arrive count too.
+    fn cache_for(&self, id: TableId, missing: u64) -> Option<TableId> {
+        let catalog = &self.cx.catalog;
+        let others = catalog.iter().filter(|(_, known)| !known.declaration.is_strict());
+        let largest = || others.map(|(id, _)| (catalog.host().evictable(id), id)).max();
+        let other = || largest().filter(|(bytes, _)| *bytes > missing).map(|(_, id)| id);
+        (catalog.host().evictable(id) > 0).then_some(id).or_else(other)
+    }
+}

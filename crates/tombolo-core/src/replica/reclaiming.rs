@@ -1,0 +1,115 @@
+//! The decision between a record that one node holds and another has reclaimed (rule 18).
+
+use super::{Reclaimed, Replica};
+use crate::clock::{Dot, Dots, VersionVector};
+use crate::entry::{EntryRef, Original};
+use crate::message::SyncEnd;
+use crate::store::Store;
+use crate::time::Millis;
+
+/// The knowledge of the node that has reclaimed a dot.
+#[derive(Clone, Copy)]
+pub enum Reclaimer<'a> {
+    /// Nothing: the dot came in an op.
+    Unknown,
+    /// The node asks for a sync, and has seen these writes.
+    Asker(&'a VersionVector),
+    /// The node has answered a sync: its `seen`, and the end of its response.
+    Answerer(&'a VersionVector, &'a SyncEnd),
+}
+
+impl Reclaimer<'_> {
+    /// Returns true if the write `lifetime` may have kept `member` alive while the reclaimer let it
+    /// expire.
+    fn is_covered(self, member: &EntryRef<'_>, lifetime: Dot, birth: Original) -> bool {
+        // A lifetime that was born later belongs to a new collection under the same key.
+        let is_its_own = birth.stamp.millis() <= member.original().stamp.millis();
+        match self {
+            Reclaimer::Unknown => true,
+            Reclaimer::Answerer(seen, end) if end.is_dead(lifetime, seen) => false,
+            Reclaimer::Asker(seen) | Reclaimer::Answerer(seen, _) => {
+                is_its_own || !seen.covers(lifetime)
+            }
+        }
+    }
+}
+
+impl<S: Store> Replica<S> {
+    /// The dots that were freed because they had expired.
+    pub fn reclaimed(&self) -> &Reclaimed {
+        &self.reclaimed
+    }
+
+    /// The same, to age them.
+    pub fn reclaimed_mut(&mut self) -> &mut Reclaimed {
+        &mut self.reclaimed
+    }
+
+    /// Returns true if the table reclaims records. In any other a reclaim is a delete.
+    pub fn reclaims(&self) -> bool {
+        self.has_collections && !self.remembers_deletes()
+    }
+
+    /// Returns true if `entry` of `key` is alive here at `time`, although `by` has reclaimed it.
+    pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
+        if self.store.may_hide_others(key) {
+            return self.store.hides_members(key, time);
+        }
+        let record = self.store.lifetime_of(key).filter(|_| !self.store.is_cleared(key, entry));
+        let showing = record.and_then(|record| self.store.lifetime_showing(&record, entry, time));
+        showing.is_some_and(|(lifetime, birth)| by.is_covered(entry, lifetime, birth))
+    }
+
+    /// Removes the event `dot` of `key`, which need not have arrived, and notes it as reclaimed.
+    pub fn reclaim(&mut self, key: &[u8], dot: Dot) {
+        self.merge(key, &[dot], None, false);
+        self.reclaimed.insert(dot);
+    }
+
+    /// Puts back `entry` of `key`, whose dot is reclaimed.
+    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) {
+        debug_assert!(self.reclaimed.contains(entry.dot), "a dead dot never returns");
+        self.reclaimed.remove(entry.dot);
+        self.origins.forget_removed(entry.dot);
+        self.admit(key, &[], Some(entry), false);
+    }
+
+    /// Takes in the end of a response whose answerer has `seen`: its removed-ahead dots, those that
+    /// it has reclaimed, and those that are reclaimed here and dead there.
+    pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
+        for theirs in &end.live {
+            let reclaimed = end.reclaimed.get(&theirs.origin);
+            self.reclaimed.change(theirs.origin, |mine| {
+                let mut dead = &*mine - &theirs.live;
+                dead.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
+                reclaimed.into_iter().for_each(|reclaimed| dead -= reclaimed);
+                *mine -= dead;
+            });
+        }
+        self.adopt_unknown(&end.reclaimed);
+        for dot in end.removed_ahead.iter().copied() {
+            if !dot.is_in(&end.reclaimed) {
+                self.reclaimed.remove(dot);
+            }
+            // A dot that is still live was reclaimed there, and is kept here.
+            if !self.origins.is_live(dot) {
+                self.origins.remember_removed(dot);
+            }
+        }
+        self.reclaimed.disturb();
+    }
+
+    /// Notes those of `theirs` as reclaimed that this replica has never taken in.
+    fn adopt_unknown(&mut self, theirs: &Dots) {
+        let removed_ahead = self.origins.removed_ahead();
+        for (origin, dots) in theirs.iter().filter(|(origin, _)| **origin != self.me) {
+            let seen = self.origins.seen(*origin);
+            let mut unknown = dots - self.origins.live_above(*origin, seen);
+            unknown.remove_range(..=seen);
+            for dot in removed_ahead.iter().filter(|dot| dot.origin == *origin) {
+                unknown.remove(dot.seq);
+            }
+            self.reclaimed.insert_all(*origin, unknown);
+        }
+    }
+}

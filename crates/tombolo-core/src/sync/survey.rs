@@ -1,0 +1,192 @@
+//! The sink that measures a response which may not fit into the memory (rule 19).
+//!
+//! A join removes dead records last. So it needs room for the old and the new ones together. A
+//! survey finds what the merged table needs, and can then remove the dead records first.
+
+use super::join;
+use super::removals::Removals;
+use crate::clock::{Dots, VersionVector};
+use crate::content::Content;
+use crate::message::{Chunk, ChunkKey};
+use crate::replica::Replica;
+use crate::store::Store;
+
+/// Bytes that a record takes at least, beside its key and value.
+pub(super) const OVERHEAD: usize = 48;
+
+/// Bytes that it takes at most, with its share of the index of a large collection.
+const MOST_OVERHEAD: u64 = 512;
+
+/// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
+const SMALL: u64 = 1 << 20;
+
+/// The memory of a node that has a limit.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryUse {
+    /// Bytes that the data takes.
+    pub used: u64,
+    /// Bytes from which on the node refuses writes.
+    pub limit: u64,
+    /// False if a peer may not understand [`SyncBody::Full`](crate::SyncBody::Full).
+    pub may_hold: bool,
+}
+
+impl MemoryUse {
+    /// Returns the bytes that are left until `beyond` 32nds of the limit are used above it.
+    fn room(self, beyond: u64) -> u64 {
+        self.limit.saturating_add(self.limit / 32 * beyond).saturating_sub(self.used)
+    }
+
+    fn is_small(self, bytes: u64) -> bool {
+        bytes <= SMALL.min(self.limit / 128)
+    }
+
+    /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
+    /// the join ends at most a 16th above the limit.
+    pub(crate) fn missing(self, bytes: u64) -> u64 {
+        let fits = bytes <= self.room(2) || self.is_small(bytes);
+        if fits { 0 } else { self.used.saturating_add(bytes).saturating_sub(self.limit) }
+    }
+}
+
+/// The growth of a table by the keys of a response.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Growth {
+    bytes: i64,
+    entries: u64,
+}
+
+impl Growth {
+    /// Returns true if a join may merge the entries of `chunk`, after which `later` ones follow.
+    /// The rest of the response must fit too, unless the join `is_admitted`.
+    pub(super) fn allows<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        (chunk, later): (&Chunk, u64),
+        memory: MemoryUse,
+        is_admitted: bool,
+    ) -> bool {
+        let entries = chunk.entries();
+        let (count, room) = if is_admitted { (entries, 3) } else { (entries + later, 2) };
+        let room = memory.room(room);
+        let sent = chunk.keys.iter().map(|key| key.size() as u64).sum::<u64>();
+        // Most syncs are far from the limit, and need not look up each key twice.
+        if (sent / entries + MOST_OVERHEAD).saturating_mul(count) <= room {
+            return true;
+        }
+        let before = self.bytes.max(0) as u64;
+        let of_chunk: i64 = chunk.keys.iter().map(|key| growth_by(replica, key)).sum();
+        *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
+        if is_admitted {
+            return of_chunk.max(0) as u64 <= room;
+        }
+        let rest = (self.bytes.max(0) as u64 / self.entries).saturating_mul(count);
+        rest <= room || memory.is_small(before.saturating_add(rest))
+    }
+}
+
+/// The result of a survey.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Need {
+    /// Bytes by which the rest of the join would make the table grow, at least.
+    pub bytes: u64,
+    /// True if this table holds records that the peer has not seen.
+    pub has_own_records: bool,
+    /// True if the join had merged a part of the response before the memory was full.
+    pub has_merged: bool,
+}
+
+/// A sync response that is being measured.
+#[derive(Default)]
+pub(super) struct Survey {
+    bytes: i64,
+    /// The events of the keys that the response has new entries for. They must stay until these
+    /// arrive.
+    spared: Dots,
+    /// All writes that the response may reflect.
+    horizon: VersionVector,
+    has_merged: bool,
+    is_pruning: bool,
+}
+
+impl Survey {
+    /// Continues a join whose response reflects `horizon`.
+    pub(super) fn after(horizon: VersionVector, has_merged: bool) -> Survey {
+        Survey { horizon, has_merged, ..Survey::default() }
+    }
+
+    pub(super) fn on_chunk<S: Store>(&mut self, replica: &Replica<S>, chunk: &Chunk) {
+        self.horizon.join(&chunk.seen_since);
+        self.horizon.join(&chunk.ahead);
+        self.on_keys(replica, &chunk.keys);
+    }
+
+    pub(super) fn on_keys<S: Store>(&mut self, replica: &Replica<S>, keys: &[ChunkKey]) {
+        for found in keys {
+            self.bytes += growth_by(replica, found);
+            replica.store().entries(&found.key, &mut |entry| {
+                self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+            });
+        }
+    }
+
+    pub(super) fn is_pruning(&self) -> bool {
+        self.is_pruning
+    }
+
+    /// Makes the further steps remove the dead records.
+    pub(super) fn prune<S: Store>(&mut self, content: &mut Content<S>, removals: &mut Removals) {
+        self.is_pruning = true;
+        content.replica_mut().run_ahead(self.horizon.iter());
+        removals.restart();
+    }
+
+    /// Counts or removes some dead records. Returns false if there are no more. `seen` is that of
+    /// the responder.
+    pub(super) fn step<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        seen: &VersionVector,
+        removals: &mut Removals,
+    ) -> bool {
+        let Some(found) = removals.step(seen, content.replica(), false) else { return false };
+        for dead in found.iter().filter(|dead| !dead.dot.is_in(&self.spared)) {
+            if !self.is_pruning {
+                self.bytes -= dead.bytes as i64;
+            } else if !content.replica().store().may_hide_others(&dead.key) {
+                // The table may have stopped catching up meanwhile.
+                content.replica_mut().run_ahead(self.horizon.iter());
+                join::remove(content, dead, seen, removals.end());
+            }
+        }
+        true
+    }
+
+    pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
+        let origins = replica.origins();
+        let is_unseen = |origin| !origins.live_above(origin, seen.reach(origin)).is_empty();
+        Need {
+            bytes: self.bytes.max(0) as u64,
+            has_own_records: origins.iter().any(is_unseen),
+            has_merged: self.has_merged,
+        }
+    }
+}
+
+/// Returns the bytes that a key gains, if its new entries replace all that the responder lacks.
+fn growth_by<S: Store>(replica: &Replica<S>, found: &ChunkKey) -> i64 {
+    let size =
+        |value: Option<&[u8]>| (found.key.len() + value.map_or(0, <[u8]>::len) + OVERHEAD) as i64;
+    let origins = replica.origins();
+    let is_new =
+        |dot| !origins.refuses(dot) && !origins.is_live(dot) || replica.reclaimed().contains(dot);
+    let new = found.entries.iter().filter(|entry| is_new(entry.dot));
+    let Some(mut growth) = new.map(|entry| size(entry.value.as_deref())).reduce(|a, b| a + b)
+    else {
+        return 0;
+    };
+    replica.store().entries(&found.key, &mut |entry| {
+        growth -= if found.lists(entry.dot) { 0 } else { size(entry.value) };
+    });
+    growth
+}

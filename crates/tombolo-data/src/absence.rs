@@ -1,0 +1,90 @@
+//! The members that lag behind, and the keys that they may know.
+
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{Incarnation, Millis, Store, Table, VersionVector};
+
+/// Number of rounds for which a member may leave writes unconfirmed before it counts as absent.
+const PATIENCE: u64 = 2;
+
+/// The last contact with each other member.
+#[derive(Default)]
+pub(crate) struct Contacts(BTreeMap<Incarnation, Contact>);
+
+#[derive(Default)]
+struct Contact {
+    /// The writes that the member is to confirm next.
+    awaited: VersionVector,
+    /// The writes that it has confirmed before.
+    confirmed: VersionVector,
+    /// The member's last report.
+    reported: Option<VersionVector>,
+    /// The round in which the member was last found to keep up, or was first met.
+    time: Millis,
+    has_confirmed: bool,
+}
+
+/// The absence of at least one member: it is down, cut off, or far behind.
+#[derive(Clone)]
+pub(crate) struct Absence {
+    /// No absent member knows a key that was born after this time.
+    pub(crate) since: Millis,
+    /// This process, and the members that are not absent.
+    pub(crate) present: BTreeSet<Incarnation>,
+}
+
+/// The state of the other members at one round.
+#[derive(Clone, Default)]
+pub(crate) struct Attendance {
+    pub(crate) absence: Option<Absence>,
+    /// Writes that this node had, with all of its own before them, when it last heard that every
+    /// present member has them too.
+    pub(crate) confirmed: VersionVector,
+}
+
+impl Contacts {
+    /// Looks at the reports of the members. Call this once in each `round` of milliseconds.
+    pub(crate) fn attendance<S: Store>(
+        &mut self,
+        table: &Table<S>,
+        now: Millis,
+        round: u64,
+    ) -> Attendance {
+        self.0.retain(|member, _| table.members().contains(member));
+        let mut present = BTreeSet::from([table.me()]);
+        let mut confirmed = table.seen();
+        let mut last_contact = None;
+        for member in table.members().iter().copied() {
+            let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
+            let contact = self.0.entry(member).or_insert_with(first);
+            contact.update(table, member, now);
+            if contact.has_confirmed && now.since(contact.time) < PATIENCE * round {
+                present.insert(member);
+                let shared =
+                    |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.reach(origin)));
+                confirmed = confirmed.iter().map(shared).collect();
+            } else {
+                last_contact = last_contact.max(Some(contact.time));
+            }
+        }
+        let absence = last_contact.map(|time| Absence { since: time.plus(round), present });
+        Attendance { absence, confirmed }
+    }
+}
+
+impl Contact {
+    fn update<S: Store>(&mut self, table: &Table<S>, member: Incarnation, now: Millis) {
+        // The clock may have been set back.
+        self.time = self.time.min(now);
+        if !table.is_confirmed_by(member, &self.awaited) {
+            return;
+        }
+        let reported = table.reported(member).map(|(seen, _)| seen);
+        // In a table without writes, even the old report of a dead member confirms all.
+        if table.is_current(member) || reported != self.reported {
+            self.time = now;
+        }
+        self.confirmed = std::mem::replace(&mut self.awaited, table.seen());
+        self.reported = reported;
+        self.has_confirmed = true;
+    }
+}

@@ -1,0 +1,75 @@
+//! The configurations in which rule 18 must hold, and those that refute its wrong variants.
+
+use super::{Excuse, Limits, Step, Variant};
+
+const TWO: Limits = Limits {
+    nodes: 2,
+    writers: 2,
+    names: 1,
+    ticks: 1,
+    commands: 4,
+    upkeep_ops: None,
+    prelude: &[],
+    wrong: &[],
+    denied: None,
+};
+const ONE_WRITER: Limits = Limits { writers: 1, names: 2, ticks: 2, ..TWO };
+const THREE: Limits = Limits { nodes: 3, commands: 3, prelude: HELD_BY_TWO, ..TWO };
+const OPS: Limits = Limits { upkeep_ops: Some(2), ..TWO };
+const EXPIRING: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10)];
+const EXPIRED: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10), Step::Tick];
+const AFTER_EXPIRY: Limits = Limits { ticks: 2, prelude: EXPIRED, ..TWO };
+const NEW_KEY: Limits = Limits { commands: 5, prelude: EXPIRED, ..ONE_WRITER };
+const RENEWAL: Limits = Limits { names: 2, ticks: 2, prelude: EXPIRING, ..TWO };
+const HELD_BY_TWO: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Persist(0)];
+const SHARED: &[Step] =
+    &[Step::Add(0, 0), Step::Sync(1, 0), Step::Expire(1, 10), Step::Tick, Step::ReclaimMembers(1)];
+const HELD_BY_ALL: &[Step] = &[Step::Add(0, 0), Step::Sync(1, 0), Step::Sync(2, 0)];
+const SIBLINGS: &[Step] = &[Step::Add(0, 0), Step::Expire(0, 10), Step::Add(1, 0)];
+const SHORTENED: &[Step] =
+    &[Step::Add(0, 0), Step::Persist(0), Step::Op(1, 0), Step::Expire(1, 10), Step::Tick];
+const MORE_UPKEEP: Limits = Limits { upkeep_ops: Some(3), prelude: SHORTENED, ..OPS };
+const THREE_WITH_OPS: Limits = Limits { nodes: 3, commands: 3, prelude: SHARED, ..OPS };
+
+/// The configurations of the tests. They include each one in [`WRONG`], with the right rule.
+pub const SMALL: &[Limits] =
+    &[TWO, ONE_WRITER, THREE, OPS, AFTER_EXPIRY, NEW_KEY, RENEWAL, THREE_WITH_OPS];
+
+/// The configurations of the binary.
+pub const LARGE: &[Limits] = &[
+    Limits { names: 2, ticks: 2, ..TWO },
+    Limits { commands: 5, ..TWO },
+    Limits { commands: 6, ticks: 1, ..ONE_WRITER },
+    Limits { commands: 4, ..THREE },
+    Limits { names: 2, upkeep_ops: Some(3), ..OPS },
+    Limits { nodes: 3, writers: 3, commands: 3, ..OPS },
+];
+
+/// One configuration for each wrong variant.
+pub const WRONG: &[Limits] = &[
+    Limits { wrong: &[Variant::FreeingDeletes], ..ONE_WRITER },
+    Limits { wrong: &[Variant::PersistedLifetimeDeleted], ..ONE_WRITER },
+    Limits { wrong: &[Variant::AnyLifetimeCovers], ..ONE_WRITER },
+    Limits { wrong: &[Variant::DeadLifetimeCovers], ..TWO },
+    Limits { wrong: &[Variant::SiblingLifetimesReclaimed], ..THREE },
+    Limits { wrong: &[Variant::ExpiredLifetimeCovers], ..AFTER_EXPIRY },
+    Limits { wrong: &[Variant::BirthOnlyInherited], ..OPS },
+    Limits { wrong: &[Variant::NothingReclaimedAhead], ..THREE_WITH_OPS },
+    Limits { wrong: &[Variant::ConfirmationNotAwaited], ..OPS },
+    Limits { wrong: &[Variant::OfferNotAwaited], ..OPS },
+    Limits { wrong: &[Variant::OfferIgnored], ..THREE_WITH_OPS },
+    Limits { wrong: &[Variant::BirthOfLoserInherited], ..NEW_KEY },
+];
+
+/// One configuration for each excuse, in which the rule breaks a promise without it.
+pub const EXCUSED: &[Limits] = &[
+    Limits { denied: Some(Excuse::WrittenAnew), ..RENEWAL },
+    Limits { denied: Some(Excuse::SyncNotDue), ..MORE_UPKEEP },
+    Limits { denied: Some(Excuse::MembersInTransit), nodes: 3, commands: 3, ..OPS },
+    Limits { denied: Some(Excuse::SiblingKilled), commands: 4, prelude: SIBLINGS, ..THREE },
+    Limits { denied: Some(Excuse::MemberMissed), ..TWO },
+    Limits { denied: Some(Excuse::SiblingsDeleted), ..TWO },
+    Limits { denied: Some(Excuse::SiblingHidden), ..TWO },
+    Limits { denied: Some(Excuse::LoserOutlives), prelude: HELD_BY_ALL, ..THREE },
+    Limits { denied: Some(Excuse::LifetimeRefused), ..THREE_WITH_OPS },
+];

@@ -1,0 +1,124 @@
+//! A separate model of rule 18, expired collections.
+//!
+//! Two or three nodes hold one collection, and share one clock. A sync is one step. Any node may
+//! free expired records at any time, as if it had no budget and had forgotten all other members.
+//! Only the delete of another node's emptied lifetime waits, for all nodes. Not modelled are:
+//! forgetting reclaimed dots, clock drift, interrupted syncs, the resolution of siblings, and the
+//! lifetime that a new member repeats during a split.
+//!
+//! The promises to the user are listed in [`Violation`], and their exceptions in [`Excuse`]. From
+//! every state, all pairs sync until nothing changes, in two orders. The result is a state of the
+//! search too, whatever the order.
+
+pub mod configurations;
+mod excuses;
+mod promises;
+mod rule;
+mod state;
+
+use std::collections::VecDeque;
+use std::hash::BuildHasher;
+
+use foldhash::HashSet;
+use foldhash::fast::FixedState;
+
+pub use excuses::Excuse;
+pub use promises::Violation;
+use state::State;
+pub use state::Step;
+
+/// A wrong variant of rule 18, which the search must refute.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Variant {
+    /// Expired records are freed by a plain delete.
+    FreeingDeletes,
+    /// The lifetime of a persisted collection is deleted, although the collection has members.
+    PersistedLifetimeDeleted,
+    /// A lifetime covers a member whatever its birth, even if the other node has seen it.
+    AnyLifetimeCovers,
+    /// A lifetime covers although it is dead on the other node.
+    DeadLifetimeCovers,
+    /// A lifetime covers after its deadline.
+    ExpiredLifetimeCovers,
+    /// An expired lifetime is reclaimed although it has siblings.
+    SiblingLifetimesReclaimed,
+    /// A lifetime inherits its birth, even if its writer holds an older member.
+    BirthOnlyInherited,
+    /// The reclaim of a dot that has not arrived is ignored.
+    NothingReclaimedAhead,
+    /// Another node's lifetime of an emptied collection is deleted before the peers have confirmed.
+    ConfirmationNotAwaited,
+    /// Another node's lifetime of an emptied collection is deleted while a sync is offered.
+    OfferNotAwaited,
+    /// A node without reclaimed dots ignores the offer of a sync.
+    OfferIgnored,
+    /// A lifetime also inherits the births of the siblings that have lost.
+    BirthOfLoserInherited,
+}
+
+/// The limits of one search.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Number of nodes, two or three.
+    pub nodes: usize,
+    /// Number of nodes that have clients.
+    pub writers: usize,
+    /// Number of member names.
+    pub names: u8,
+    /// Number of possible deadlines.
+    pub ticks: u8,
+    /// Number of client commands.
+    pub commands: u8,
+    /// Number of ops that upkeep may write. `None` means syncs only, and upkeep without a limit.
+    pub upkeep_ops: Option<u8>,
+    /// The steps that lead to the first state.
+    pub prelude: &'static [Step],
+    /// The wrong variants that are active.
+    pub wrong: &'static [Variant],
+    /// An excuse that does not count, so that the search finds its trace.
+    pub denied: Option<Excuse>,
+}
+
+impl Limits {
+    fn allows(&self, excuse: Excuse) -> bool {
+        self.denied != Some(excuse)
+    }
+}
+
+/// Result of a search.
+#[derive(Debug)]
+pub struct Outcome {
+    /// Number of distinct states.
+    pub states: usize,
+    /// The shortest path to a state from which syncs lead to a violation. The search ends there.
+    pub counterexample: Option<(Vec<Step>, Violation)>,
+}
+
+/// Explores all states within the limits, breadth first. It remembers states by a 64-bit hash.
+#[must_use]
+pub fn explore(limits: &Limits) -> Outcome {
+    let orders = promises::orders(limits.nodes);
+    let start =
+        limits.prelude.iter().fold(State::default(), |state, step| state.after(*step, limits));
+    let mut met = HashSet::default();
+    // For each state but the first: the index of its predecessor, and the step from there.
+    let mut ways: Vec<(Option<usize>, Step)> = Vec::new();
+    let mut queue = VecDeque::from([(start, None)]);
+    while let Some((state, way)) = queue.pop_front() {
+        if let Err(violation) = orders.iter().try_for_each(|pairs| state.check(pairs, limits)) {
+            let back = std::iter::successors(way, |way: &usize| ways[*way].0);
+            let mut steps: Vec<Step> = back.map(|way| ways[way].1).collect();
+            steps.extend(limits.prelude.iter().rev());
+            steps.reverse();
+            return Outcome { states: met.len(), counterexample: Some((steps, violation)) };
+        }
+        for step in state.steps(limits) {
+            let next = state.after(step, limits);
+            if met.insert(FixedState::default().hash_one(&next)) {
+                queue.push_back((next, Some(ways.len())));
+                ways.push((way, step));
+            }
+        }
+    }
+    Outcome { states: met.len(), counterexample: None }
+}

@@ -1,0 +1,332 @@
+//! The state of a cluster with one collection, and its steps.
+
+use std::rc::Rc;
+
+use super::excuses::{Excuse, Excused};
+use super::promises::Witness;
+use super::rule::{Dots, Kind, Lifetime, NEVER, Replica, World, Write, each, select};
+use super::{Limits, Variant};
+
+/// Length of a tick. Deadlines lie on ticks, and each command takes one unit of time.
+const TICK: u8 = 10;
+
+/// One step. The first number is the node that acts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    /// The clock moves to the next possible deadline.
+    Tick,
+    /// A client writes the member with this name.
+    Add(usize, u8),
+    /// A client sets this deadline.
+    Expire(usize, u8),
+    /// A client clears the deadline.
+    Persist(usize),
+    /// A client deletes the shown members.
+    Del(usize),
+    /// Upkeep reclaims the hidden members.
+    ReclaimMembers(usize),
+    /// Upkeep reclaims an expired lifetime that hides nothing.
+    ReclaimLifetime(usize),
+    /// Upkeep deletes the lifetime of an emptied collection, or an expired one that has siblings.
+    DeleteLifetime(usize),
+    /// The node asks the second node for a sync.
+    Sync(usize, usize),
+    /// The node takes in the next op or transaction of the second node.
+    Op(usize, usize),
+}
+
+#[derive(Clone, Hash, Default)]
+pub struct State {
+    pub now: u8,
+    pub nodes: [Replica; 3],
+    pub writes: Rc<Vec<Write>>,
+    commands: u8,
+    upkeep_ops: u8,
+    /// Number of nodes that clients have used. Nodes are alike, so clients take them in order.
+    used: usize,
+    /// For each node, its `seen` when it last gained a lifetime. The others must confirm these
+    /// writes before the node deletes another node's lifetime.
+    awaited: [Dots; 3],
+    /// For each node, the peers that it is due to ask for a sync.
+    offers: [[bool; 3]; 3],
+    /// For each node, the peers that it is not due to ask, although a sync would restore a dot.
+    unasked: [[bool; 3]; 3],
+    /// For each node, the lifetimes that it has refused because they were reclaimed ahead.
+    refused: [Dots; 3],
+    /// For each node, the members whose lifetime arrived first, and that it has not held since.
+    overtaken: [Dots; 3],
+    /// The members whose greatest lifetime a node has reclaimed, while it held a lesser one.
+    outlived: Dots,
+    /// The lifetimes that upkeep has freed together with a greater one.
+    pub beaten: Dots,
+    pub excused: Excused,
+    /// One witness for each lifetime, in the order of their writing.
+    pub witnesses: Rc<Vec<Witness>>,
+    /// True for a node that was equal to all others, and has done nothing but upkeep since.
+    pub idle: [bool; 3],
+    pub deleted: Dots,
+    pub overwritten: Dots,
+}
+
+impl State {
+    /// Returns the dots of the origin that the node has not seen.
+    fn pending(&self, node: usize, origin: usize) -> Dots {
+        let unseen = ((1 << self.writes.len()) - 1) & !self.nodes[node].seen;
+        select(unseen, |dot| self.writes[dot].origin == origin)
+    }
+
+    /// Returns the steps that are possible within the limits.
+    pub fn steps(&self, limits: &Limits) -> Vec<Step> {
+        let world = World::new(&self.writes, self.now, limits);
+        let deadlines = (self.now / TICK + 1..=limits.ticks).map(|tick| tick * TICK);
+        let mut steps = Vec::from_iter(deadlines.clone().next().map(|_| Step::Tick));
+        for node in 0..limits.nodes {
+            if self.commands < limits.commands && node <= self.used && node < limits.writers {
+                let names = limits.names.min(self.commands + 1);
+                steps.extend((0..names).map(|name| Step::Add(node, name)));
+                if world.shown(self.nodes[node].live) != 0 {
+                    steps.extend(deadlines.clone().map(|deadline| Step::Expire(node, deadline)));
+                    steps.extend([Step::Persist(node), Step::Del(node)]);
+                }
+            }
+            if limits.upkeep_ops.is_none_or(|most| self.upkeep_ops < most) {
+                steps.extend(self.due(node, &world, limits));
+            }
+            for other in (0..limits.nodes).filter(|other| *other != node) {
+                steps.push(Step::Sync(node, other));
+                if limits.upkeep_ops.is_some() && self.pending(node, other) != 0 {
+                    steps.push(Step::Op(node, other));
+                }
+            }
+        }
+        steps
+    }
+
+    /// Returns the upkeep that the node may do.
+    fn due(&self, node: usize, world: &World<'_>, limits: &Limits) -> Option<Step> {
+        let live = self.nodes[node].live;
+        let dot = world.winner(live)?;
+        let deadline = world.lifetime(dot).deadline;
+        if world.remains(live) != 0 {
+            return Some(Step::ReclaimMembers(node));
+        }
+        if deadline <= self.now {
+            let has_siblings = (live & world.lifetimes).count_ones() > 1;
+            let is_deleted = has_siblings && !world.has(Variant::SiblingLifetimesReclaimed);
+            let step = if is_deleted { Step::DeleteLifetime } else { Step::ReclaimLifetime };
+            return Some(step(node));
+        }
+        let is_spare = live & world.members == 0
+            || deadline == NEVER && world.has(Variant::PersistedLifetimeDeleted);
+        let waits = self.may_await_members(node, world, limits);
+        (is_spare && !waits).then_some(Step::DeleteLifetime(node))
+    }
+
+    /// Returns true if the node's lifetime may be a renewal whose members are about to be restored.
+    fn may_await_members(&self, node: usize, world: &World<'_>, limits: &Limits) -> bool {
+        let Replica { live, reclaimed, .. } = self.nodes[node];
+        let is_own = each(live & world.lifetimes).all(|dot| self.writes[dot].origin == node);
+        let has_confirmed = |peer: &Replica| self.awaited[node] & !peer.seen == 0;
+        let is_confirmed = self.nodes[..limits.nodes].iter().all(has_confirmed)
+            || world.has(Variant::ConfirmationNotAwaited);
+        let is_offered = self.offers[node].contains(&true) && !world.has(Variant::OfferNotAwaited);
+        reclaimed != 0 && !is_own && (!is_confirmed || is_offered)
+    }
+
+    /// Offers a sync to the peers of a node that has kept or restored a dot.
+    fn offer(&mut self, node: usize, limits: &Limits) {
+        let is_always_taken = !limits.wrong.contains(&Variant::OfferIgnored);
+        for peer in (0..limits.nodes).filter(|peer| *peer != node) {
+            self.offers[peer][node] |= self.nodes[peer].reclaimed != 0 || is_always_taken;
+        }
+    }
+
+    fn sync(&mut self, node: usize, other: usize, world: &World<'_>, limits: &Limits) {
+        let request = self.nodes[node];
+        self.nodes[node] = world.sync(&request, &self.nodes[other]);
+        self.idle[node] &= self.nodes[node] == request;
+        self.offers[node][other] = false;
+        let again = world.sync(&self.nodes[node], &self.nodes[other]);
+        self.unasked[node][other] = again.live & self.nodes[node].reclaimed != 0;
+        self.excused[Excuse::SiblingKilled] |=
+            request.killed_reclaimed(&self.nodes[node], &self.nodes[other]);
+        if self.nodes[node].live & (request.reclaimed | self.nodes[other].reclaimed) != 0 {
+            self.offer(node, limits);
+        }
+    }
+
+    fn take_op(&mut self, node: usize, origin: usize, world: &World<'_>, limits: &Limits) {
+        let before = self.nodes[node];
+        for dot in each(self.pending(node, origin)) {
+            world.apply(&mut self.nodes[node], dot, false);
+            self.refused[node] |= 1 << dot & world.lifetimes & before.reclaimed;
+            let Write { kind, removes, .. } = world.writes[dot];
+            if kind == Kind::Reclaim && self.nodes[node].live & removes != 0 {
+                self.offer(node, limits);
+                self.offers[node] = std::array::from_fn(|peer| peer != node && peer < limits.nodes);
+            }
+            // The offer of an origin that has restored the dots since travels behind its op.
+            let restored = removes & self.nodes[origin].live & self.nodes[node].reclaimed;
+            self.offers[node][origin] |= restored != 0;
+            // The lifetime of a new key and its first member are one transaction.
+            if !self.witnesses.iter().any(|new| new.dot == dot && new.shown == 0) {
+                break;
+            }
+        }
+        if before.live & world.lifetimes & self.nodes[node].reclaimed != 0 {
+            self.note_freed(before.seen, world, limits);
+        }
+        self.idle[node] = false;
+    }
+
+    /// Returns the state after a step.
+    pub fn after(&self, step: Step, limits: &Limits) -> State {
+        let world = World::new(&self.writes, self.now, limits);
+        let mut next = self.clone();
+        match step {
+            Step::Tick => next.now = (self.now / TICK + 1) * TICK,
+            Step::Add(node, _) | Step::Expire(node, _) | Step::Persist(node) | Step::Del(node) => {
+                next.command(node, step, &world, limits);
+            }
+            Step::ReclaimMembers(node) => {
+                next.upkeep(node, Kind::Reclaim, world.remains(self.nodes[node].live), limits);
+            }
+            Step::ReclaimLifetime(node) => next.free_lifetimes(node, Kind::Reclaim, &world, limits),
+            Step::DeleteLifetime(node) => {
+                next.note_deleted(node, &world);
+                next.free_lifetimes(node, Kind::Delete, &world, limits);
+            }
+            Step::Sync(node, other) => next.sync(node, other, &world, limits),
+            Step::Op(node, origin) => next.take_op(node, origin, &world, limits),
+        }
+        for node in 0..limits.nodes {
+            next.note_change(node, self.nodes[node].live, &world, limits);
+        }
+        if next.nodes[..limits.nodes].iter().all(|node| *node == next.nodes[0]) {
+            next.idle = [true; 3];
+        }
+        next.note_hidden(limits);
+        next
+    }
+
+    /// Updates the facts about a node that had the entries `before` at the start of the step.
+    fn note_change(&mut self, node: usize, before: Dots, world: &World<'_>, limits: &Limits) {
+        let Replica { seen, live, .. } = self.nodes[node];
+        self.refused[node] &= !live;
+        self.outlived |= world.outlived(&self.nodes[node]);
+        if before & world.lifetimes & !live != 0 {
+            self.excused[Excuse::SiblingHidden] |=
+                world.buried(before) & world.shown(before & live);
+        }
+        for gained in self.witnesses.iter().filter(|it| live & !before & 1 << it.dot != 0) {
+            self.awaited[node] = seen;
+            self.overtaken[node] |= gained.shown & !seen;
+        }
+        self.overtaken[node] &= !live;
+        if live & world.lifetimes == 0 {
+            self.awaited[node] = 0;
+            self.overtaken[node] = 0;
+        }
+        // Dropping confirmed writes and needless offers keeps the number of states small.
+        let nodes = &self.nodes[..limits.nodes];
+        self.awaited[node] &= nodes.iter().fold(0, |lacking, peer| lacking | !peer.seen);
+        for (peer, theirs) in nodes.iter().enumerate() {
+            let has_more = theirs.live & !live != 0;
+            self.offers[node][peer] &= has_more;
+            self.unasked[node][peer] &= has_more;
+        }
+    }
+
+    /// Notes the members that are at stake because the node is about to delete its lifetimes.
+    fn note_deleted(&mut self, node: usize, world: &World<'_>) {
+        let Replica { seen, live, reclaimed, .. } = self.nodes[node];
+        for peer in (0..self.nodes.len()).filter(|peer| self.unasked[node][*peer]) {
+            self.excused[Excuse::SyncNotDue] |= reclaimed & self.nodes[peer].live & world.members;
+        }
+        self.excused[Excuse::MembersInTransit] |= self.overtaken[node];
+        let deadline = world.winner(live).map_or(NEVER, |dot| world.lifetime(dot).deadline);
+        if deadline <= self.now {
+            self.excused[Excuse::SiblingsDeleted] |= world.before(deadline, !seen);
+        }
+    }
+
+    fn free_lifetimes(&mut self, node: usize, kind: Kind, world: &World<'_>, limits: &Limits) {
+        let Replica { seen, live, .. } = self.nodes[node];
+        self.upkeep(node, kind, live & world.lifetimes, limits);
+        self.note_freed(seen, world, limits);
+        if let Some(winner) = world.winner(live) {
+            self.beaten |= live & world.lifetimes & !(1 << winner);
+        }
+    }
+
+    fn write(&mut self, origin: usize, kind: Kind, removes: Dots, limits: &Limits) {
+        Rc::make_mut(&mut self.writes).push(Write { origin, stamp: self.now, kind, removes });
+        let world = World::new(&self.writes, self.now, limits);
+        world.apply(&mut self.nodes[origin], self.writes.len() - 1, true);
+    }
+
+    fn command(&mut self, node: usize, step: Step, world: &World<'_>, limits: &Limits) {
+        let Replica { seen, live, .. } = self.nodes[node];
+        let shown = world.shown(live);
+        let deadline = match step {
+            Step::Expire(_, deadline) => Some(deadline),
+            Step::Persist(_) => Some(NEVER),
+            _ => (shown == 0 && live & world.lifetimes != 0).then_some(NEVER),
+        };
+        if let Some(deadline) = deadline {
+            self.write_lifetime(node, deadline, world, limits);
+        }
+        if let Step::Add(_, name) = step {
+            let kind = Kind::Member { name };
+            let earlier = select(seen, |dot| world.writes[dot].kind == kind);
+            self.overwritten |= earlier;
+            self.write(node, kind, earlier & live, limits);
+        } else if step == Step::Del(node) {
+            let entries = world.beside(live, shown);
+            self.deleted |= entries;
+            self.write(node, Kind::Delete, entries, limits);
+        }
+        self.now += 1;
+        self.commands += 1;
+        self.used = self.used.max(node + 1);
+        self.idle[node] = false;
+    }
+
+    fn write_lifetime(&mut self, node: usize, deadline: u8, world: &World<'_>, limits: &Limits) {
+        let Replica { seen, live, reclaimed, .. } = self.nodes[node];
+        let refused = if limits.allows(Excuse::LifetimeRefused) { self.refused[node] } else { 0 };
+        let known = seen & world.lifetimes & !refused;
+        let witness = Witness::new(self.writes.len(), known, world.shown(live));
+        Rc::make_mut(&mut self.witnesses).push(witness);
+        self.excused[Excuse::LoserOutlives] |= self.outlived & (live | reclaimed);
+        let lifetime = next_lifetime(world, live, deadline);
+        self.write(node, Kind::Lifetime(lifetime), live & world.lifetimes, limits);
+    }
+
+    fn upkeep(&mut self, node: usize, kind: Kind, dots: Dots, limits: &Limits) {
+        let is_plain = limits.wrong.contains(&Variant::FreeingDeletes);
+        self.write(node, if is_plain { Kind::Delete } else { kind }, dots, limits);
+        if limits.upkeep_ops.is_some() {
+            self.upkeep_ops += 1;
+            return;
+        }
+        // Only an op needs a dot. Without dots, any amount of upkeep has finitely many states.
+        Rc::make_mut(&mut self.writes).pop();
+        self.nodes[node].seen &= !(1 << self.writes.len());
+    }
+}
+
+/// Returns the lifetime that a node with the entries `live` writes.
+fn next_lifetime(world: &World<'_>, live: Dots, deadline: u8) -> Lifetime {
+    let now = world.now;
+    let oldest = each(live & world.members).map(|member| world.writes[member].stamp).min();
+    let inherited = if world.has(Variant::BirthOfLoserInherited) {
+        each(live & world.lifetimes).map(|dot| world.lifetime(dot).birth).min()
+    } else {
+        world.winner(live).map(|dot| world.lifetime(dot).birth)
+    };
+    let oldest = oldest.filter(|_| inherited.is_none() || !world.has(Variant::BirthOnlyInherited));
+    let birth = oldest.into_iter().chain(inherited).fold(now, u8::min);
+    let floor = world.winner(live).map_or(0, |dot| world.lifetime(dot).cutoff(now));
+    Lifetime { version: now, deadline, floor, birth }
+}

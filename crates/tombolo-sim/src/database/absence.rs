@@ -1,0 +1,103 @@
+//! The absence of a node without clients. It must change nothing, however long it lasts.
+
+use crate::clients::{Form, Work};
+use crate::fault::Fault;
+use crate::model::Content;
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+
+/// Number of rounds in which the clients of the other nodes write.
+const BUSY_ROUNDS: usize = 30;
+
+impl World {
+    /// Gives the keys of a whole cluster an expiry, and cuts off or stops one node for longer than
+    /// that. Notes what the others hold before its return.
+    pub(crate) fn idle_absence(&mut self) -> Checked {
+        self.sight(Sight::IdleAbsence);
+        self.rounds(20)?;
+        let mut busy = self.alive();
+        let idle = busy.swap_remove(self.rng.below(busy.len()));
+        let slot = self.procs[idle].slot;
+        let keys: Vec<String> = self.clients.workload.keys().map(str::to_string).collect();
+        for key in &keys {
+            let deadline = self.local(busy[0]).0 + 150 + self.rng.below(200) as u64;
+            self.send_line(busy[0], &format!("PEXPIREAT {key} {deadline}"))?;
+        }
+        self.rounds(6)?;
+        self.config.calm = false;
+        self.config.forgetting = self.rng.chance(50);
+        self.send_away(idle);
+        for _ in 0..BUSY_ROUNDS {
+            let process = self.rng.pick(&busy).expect("a cluster has two nodes");
+            let key = self.clients.workload.any_key(&mut self.rng);
+            let later = self.local(process).0 + 100_000;
+            match self.rng.below(12) {
+                0 | 1 => self.send_line(process, &format!("PERSIST {key}"))?,
+                2 | 3 => self.send_line(process, &format!("PEXPIREAT {key} {later}"))?,
+                4 => self.send_line(process, &format!("DEL {key}"))?,
+                5 if self.current[slot].is_none() => self.restart(slot),
+                6 if self.config.forgetting => self.forget_all_absent(),
+                _ => self.some_client(process),
+            }
+            self.settle_step()?;
+            self.round()?;
+        }
+        // Every near deadline passes, and every node frees what has expired.
+        self.rounds(30 + self.config.max_drift as usize / 2)?;
+        let time = self.local(busy[0]).0;
+        self.clients.without_idle_node = Some(self.shown_at(busy[0], time).content);
+        if self.current[slot].is_none() {
+            self.restart(slot);
+        }
+        Ok(())
+    }
+
+    /// Cuts a process off, and may stop it. Its node can start again, and is then alone.
+    fn send_away(&mut self, idle: usize) {
+        let slot = self.procs[idle].slot;
+        if self.rng.chance(50) {
+            return self.isolate(idle);
+        }
+        self.config.snapshots = true;
+        (0..50).for_each(|_| self.some_snapshot(idle));
+        if self.rng.chance(50) {
+            self.fault(Fault::Leave, &[slot]);
+            self.leave(idle);
+            while self.drain_one() {}
+        } else {
+            self.fault(Fault::Crash, &[slot]);
+            self.crash(idle);
+        }
+        (0..self.config.nodes).filter(|other| *other != slot).for_each(|it| self.reject(slot, it));
+    }
+
+    /// Makes every process forget the members that it knows to be down.
+    fn forget_all_absent(&mut self) {
+        for process in self.alive() {
+            (0..self.config.nodes).for_each(|slot| _ = self.forget(process, slot));
+        }
+    }
+
+    fn send_line(&mut self, process: usize, line: &str) -> Checked {
+        let commands = vec![line.split(' ').map(str::to_string).collect()];
+        self.send_work(
+            process,
+            Work { form: Form::Pipeline, commands, watch: None, proposed: None },
+        );
+        self.settle_step()
+    }
+
+    fn rounds(&mut self, count: usize) -> Checked {
+        (0..count).try_for_each(|_| self.round())
+    }
+
+    /// Checks that the cluster, which shows `shown` at `time`, holds what it would hold without the
+    /// node that was away.
+    pub(super) fn check_idle_absence(&self, process: usize, shown: &Content, time: u64) -> Checked {
+        let expected = self.clients.without_idle_node.as_ref().map(|content| content.at(time));
+        let Some(expected) = expected.filter(|expected| expected != shown) else { return Ok(()) };
+        let text = format!("shows {shown:?} after the return, and showed {expected:?} before");
+        Err(self.broken(process, "a node without clients changes nothing", text))
+    }
+}

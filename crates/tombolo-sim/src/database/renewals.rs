@@ -1,0 +1,144 @@
+//! Rule 18: a collection that one node kept alive survives its expiry on the others, whole.
+
+use super::judging::Before;
+use crate::clients::Renewal;
+use crate::oracle::{Cause, Op};
+use crate::sight::Sight;
+use crate::violation::Checked;
+use crate::world::World;
+use std::collections::BTreeSet;
+use tombolo_core::{Dot, Millis};
+use tombolo_data::encoding::Lifetime;
+use tombolo_data::{Aspect, Records, Subject};
+
+impl World {
+    /// Returns the dots of the members that a process shows under a key.
+    pub(super) fn members_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
+        let reader = self.procs[process].node.tables().reader(self.database());
+        let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
+        found.iter().flat_map(|found| found.entries()).map(|(_, entry)| entry.dot).collect()
+    }
+
+    /// Records the members that the lifetimes among the writes `dots` of a client keep alive.
+    pub(super) fn note_renewals(&mut self, process: usize, time: u64, dots: &[Dot]) {
+        for dot in dots.iter().copied() {
+            if lifetime_in(self.op(dot)).is_none() {
+                continue;
+            }
+            let key = self.clients.workload.key_in(&self.op(dot).key);
+            let members = self.members_shown(process, &key, time);
+            self.clients.renewals.push(Renewal { process, dot, members });
+        }
+    }
+
+    /// Records the members that the writes `dots` of a process have reclaimed, while it lacked a
+    /// write of their key. That write may have kept them alive.
+    pub(crate) fn note_reclaimed(&mut self, process: usize, dots: &[Dot]) {
+        for dot in dots.iter().copied() {
+            let Op { key, replaces, .. } = self.op(dot).clone();
+            if !self.op(dot).is_reclaim() {
+                continue;
+            }
+            self.sight(Sight::Reclaimed);
+            let key = self.clients.workload.key_in(&key);
+            if self.clients.history.lacks_write(&key, &self.knowledge(process)) {
+                self.contest(&key, replaces);
+            }
+        }
+    }
+
+    /// Records that a process executes commands on a key. It may still show members that another
+    /// has reclaimed, or may lack some that will come back.
+    pub(super) fn note_contest(&mut self, key: &str, before: &Before) {
+        let mut kept = before.members.get(key).cloned().unwrap_or_default();
+        kept.retain(|dot| self.oracle.logs[&self.database()].was_reclaimed(*dot));
+        self.contest(key, kept);
+        if before.unrestored.contains(key) {
+            self.clients.history.fork(key);
+        }
+    }
+
+    /// Returns the keys of which a process lacks a member that another may have kept alive. At the
+    /// end that is no excuse, unless a process has ended that may have had the only copy.
+    pub(super) fn unrestored(&self, process: usize) -> BTreeSet<String> {
+        let is_final = self.clients.has_settled && self.procs.iter().all(|it| it.alive);
+        let me = &self.procs[process];
+        let lacks = |dot: &Dot| {
+            let is_live = me.look(self.database(), |t| t.origins().is_live(*dot)) == Some(true);
+            let mut replacers = self.oracle.logs[&self.database()].replacers(*dot).iter();
+            !is_live && !replacers.any(|by| me.has(self.database(), *by))
+        };
+        let keys =
+            self.clients.contested.iter().filter(|(_, dots)| !is_final && dots.iter().any(lacks));
+        keys.map(|(key, _)| key.clone()).collect()
+    }
+
+    fn contest(&mut self, key: &str, dots: Vec<Dot>) {
+        // One leader that has every write reclaims nothing that is alive.
+        if !dots.is_empty() && !self.is_one_redis() {
+            self.clients.contested.entry(key.to_string()).or_default().extend(dots);
+        }
+    }
+
+    /// Checks at the end that `process` has the members of each collection whose latest lifetime
+    /// has not ended, as far as the writer of that lifetime had them and still runs.
+    pub(super) fn check_kept_alive(&self, process: usize) -> Checked {
+        let Some(log) = self.oracle.logs.get(&self.database()) else { return Ok(()) };
+        for Renewal { process: writer, dot, members } in &self.clients.renewals {
+            let renewal = self.op(*dot);
+            let is_last =
+                |op: &&Op| log.replacers(op.dot).iter().all(|by| self.op(*by).value.is_none());
+            let latest =
+                log.newest_first(&renewal.key).filter(is_last).filter_map(lifetime_in).max();
+            let counts = latest.filter(|latest| lifetime_in(renewal) == Some(*latest));
+            if counts.is_none_or(|it| it.deadline.0 <= self.clients.latest)
+                || !self.procs[*writer].alive
+            {
+                continue;
+            }
+            if let Some(lost) = members.iter().find(|it| !self.has_survived(process, self.op(**it)))
+            {
+                let text = format!("{dot:?} kept {:?} alive, and it is gone", self.op(*lost));
+                return Err(self.broken(process, "what one side kept alive survives", text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Tests if a process has the write of a member, or if more than its key's expiry has ended it.
+    fn has_survived(&self, process: usize, member: &Op) -> bool {
+        let log = &self.oracle.logs[&self.database()];
+        let subject = Subject::of(&member.key);
+        let is_live =
+            self.procs[process].look(self.database(), |t| t.origins().is_live(member.dot));
+        let is_sealed = member.value.as_deref().is_some_and(|value| subject.is_fold(value));
+        let may_lose = self.clients.history.may_hide(&self.clients.workload.key_in(&member.key));
+        let ends_it = |by: &Op| match &by.value {
+            Some(value) if subject.is_removal(value) => true,
+            Some(_) => self.may_be_lost(by) || self.has_survived(process, by),
+            None => by.cause != Cause::Upkeep || is_sealed || may_lose,
+        };
+        is_live == Some(true)
+            || log.is_cleared(member)
+            || member.expires.is_some_and(|at| at.0 <= self.clients.latest)
+            || log.replacers(member.dot).iter().any(|by| ends_it(self.op(*by)))
+    }
+
+    /// Tests if the new value of a member may have expired before the side that renewed the old one
+    /// had it. It waits for every member, unless its key is written anew or the memory is short.
+    fn may_be_lost(&self, value: &Op) -> bool {
+        let log = &self.oracle.logs[&self.database()];
+        let key = Subject::of(&value.key).key;
+        let of_key = log.iter().filter(|op| Subject::of(&op.key).key == key);
+        let was_written_anew =
+            of_key.filter_map(lifetime_in).any(|it| it.floor > value.stamp.millis());
+        let may_be_unknown = self.config.forgetting || self.procs.iter().any(|it| !it.alive);
+        was_written_anew || may_be_unknown || self.config.short_of_memory
+    }
+}
+
+/// Returns the lifetime that `op` writes, if it writes one.
+fn lifetime_in(op: &Op) -> Option<Lifetime> {
+    let is_lifetime = Subject::of(&op.key).aspect == Aspect::Lifetime;
+    op.value.as_deref().filter(|_| is_lifetime).and_then(Lifetime::parse)
+}

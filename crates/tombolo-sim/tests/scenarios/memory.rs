@@ -1,0 +1,61 @@
+//! Heals at the memory limit (rule 19). A value takes 1,000 bytes, and a node has room for two.
+
+use crate::scenario;
+
+/// Plays `before` on two nodes, then `during` a split, then `after`. `$` stands for a value.
+fn across_a_split(declared: &str, before: &str, during: &str, after: &str) {
+    let script = format!(
+        "database consistency=ordered {declared}
+         start all \n wait 60 \n link all \n wait 60
+         limit 0 2300 \n limit 1 2300
+         {before} \n wait 60
+         cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         {during}
+         heal 0 1 \n link 0 1 \n wait 200
+         {after} \n whole"
+    );
+    scenario(2, &script.replace('$', &"v".repeat(1_000)));
+}
+
+#[test]
+fn a_node_removes_the_dead_records_first_and_keeps_its_own_writes() {
+    across_a_split(
+        "",
+        "send 0 SET k0 $ ; SET k1 $",
+        "send 0 DEL k0 k1 ; SET k2 $ ; SET k3 $ \n send 1 SET k0 own",
+        "records 1 3 \n read 0 GET k0 = own",
+    );
+}
+
+#[test]
+fn sides_that_do_not_fit_together_stay_apart_and_merge_when_they_do() {
+    across_a_split(
+        "",
+        "",
+        "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
+        "read 0 EXISTS k0 k1 k2 k3 = 2 \n read 1 EXISTS k0 k1 = 0
+         send 0 DEL k1 \n send 1 DEL k3 \n wait 3000
+         read 0 EXISTS k0 k2 = 2 \n read 1 EXISTS k0 k2 = 2",
+    );
+}
+
+#[test]
+fn a_higher_limit_ends_the_hold() {
+    across_a_split(
+        "",
+        "",
+        "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
+        "limit 0 5000 \n wait 200 \n read 1 EXISTS k0 k1 = 0
+         limit 1 5000 \n wait 200 \n records 0 4 \n records 1 4",
+    );
+}
+
+#[test]
+fn a_policy_that_finds_nothing_to_evict_keeps_the_sides_apart() {
+    across_a_split(
+        "evict=volatile-lru",
+        "",
+        "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $",
+        "records 0 2 \n records 1 2",
+    );
+}
