@@ -104,13 +104,23 @@ impl Reclaimed {
                 *self.kept.entry(origin).or_default() |= dots;
             }
         }
-        let bytes: usize = self.kept.values().map(DotSet::serialized_size).sum();
-        if bytes > budget && self.retiring.is_empty() {
+        let bytes: u64 = self.kept.values().map(bytes_of).sum();
+        if bytes > budget as u64 && self.retiring.is_empty() {
             self.retiring = mem::take(&mut self.kept);
             self.retired_at = seen;
         }
         dropped.values().map(DotSet::len).sum()
     }
+}
+
+/// The memory of a set, without the small part that each of its containers takes.
+fn bytes_of(dots: &DotSet) -> u64 {
+    let parts = dots.bitmaps().map(|(_, bitmap)| bitmap.statistics());
+    let bitsets = |count: u32| u64::from(count) << 13;
+    let bytes = parts.map(|it| {
+        it.n_bytes_array_containers + it.n_bytes_run_containers + bitsets(it.n_bitset_containers)
+    });
+    bytes.sum()
 }
 
 #[cfg(test)]
