@@ -39,16 +39,17 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
     let node = Node::start_on(ports, "solo", &arguments);
     node.wait_until_ready();
     let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
-    for number in 0..300u64 {
+    // More than are checked: the size of a snapshot does not tell the exact number of its values.
+    for number in 0..320u64 {
         let key = number.to_string();
         let value = noise(number, 50_000);
         assert_eq!(client.call(&["SET", &key, &value]).unwrap(), ok());
     }
     let saved = || {
         let snapshots = node.status()?.snapshots?;
-        snapshots.tables.get("default").filter(|table| table.bytes > 300 * 50_000).cloned()
+        snapshots.tables.get("default").filter(|table| table.bytes > 315 * 50_000).cloned()
     };
-    wait_for("a snapshot of everything", saved);
+    wait_for("a snapshot of the first 300", saved);
     let mut node = node;
     loop {
         let mut client = Client::connect(&node.resp(), crate::common::PATIENCE).unwrap();
