@@ -14,6 +14,9 @@ use tombolo_core::{Budget, Done, Dot, Limits, Millis, Refused, Reply, Request, S
 /// Maximum number of leftovers that one transaction deletes to make room.
 const MOST_FREED: usize = 4_096;
 
+/// Maximum number of steps without a write before a search for leftovers gives up.
+const ATTEMPTS: usize = 1_024;
+
 impl<S: Store> Writer<'_, '_, S> {
     /// Executes a request under the table's lock.
     pub fn serve(&mut self, request: &Request, call: &Call<'_>, run: &Procedure<'_>) -> Served {
@@ -150,9 +153,15 @@ impl<S: Store> Writer<'_, '_, S> {
         // The node measures its memory only now and then. The writes until then need leftovers too.
         let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
         let due = Millis(self.now.0.saturating_sub(max_drift));
-        let has_dead = self.keyspace.rules.has_collections
-            && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
-        has_dead && self.clean(Some(Limits { max_drift, step, ..usual }), is_spared)
+        // The keys that a round has left may have nothing to free. That is no reason to evict.
+        for _ in 0..ATTEMPTS {
+            let has_dead = self.keyspace.rules.has_collections
+                && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
+            if !has_dead || self.clean(Some(Limits { max_drift, step, ..usual }), is_spared) {
+                return has_dead;
+            }
+        }
+        false
     }
 
     /// Cleans the next keys of a round. With `short`, the limits of a step that makes room, nothing
