@@ -11,7 +11,7 @@ use crate::entry::{Change, EntryRef, Mark};
 use crate::executed::Executed;
 use crate::feed::Feed;
 use crate::id::Incarnation;
-use crate::message::OpRef;
+use crate::message::{OpRef, SyncEnd};
 use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, Reclaimer, Replica, Sweep, Written};
 use crate::store::Store;
@@ -39,7 +39,8 @@ pub enum Kept {
     Nothing,
     /// The peers should ask this node.
     Offers,
-    /// This node should also ask them: an op does not tell if it has kept the record rightly.
+    /// This node should also ask them, because it cannot tell alone if a record is alive: it has
+    /// kept it against an op, or has reclaimed it without having seen it.
     OffersAndAsks,
 }
 
@@ -234,7 +235,17 @@ impl<S: Store> Content<S> {
             Some(false) | None => {
                 self.replica.reclaim(key, dot);
                 self.follow(key);
+                if keeps.is_none() {
+                    self.note_kept(Kept::OffersAndAsks);
+                }
             }
+        }
+    }
+
+    /// Takes in the end of a response. See [`Replica::adopt_removals`].
+    pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
+        if self.replica.adopt_removals(seen, end) {
+            self.note_kept(Kept::OffersAndAsks);
         }
     }
 
@@ -254,17 +265,20 @@ impl<S: Store> Content<S> {
         }
     }
 
-    /// Takes back the reclaimed `entry` of `key`, if it is alive here. `asked` is `seen` at the
-    /// request of the sync that has brought it.
-    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>, asked: &VersionVector) {
+    /// Takes back the reclaimed `entry` of `key`, if it is alive here, and returns true then.
+    /// `asked` is `seen` at the request of the sync that has brought it.
+    pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>, asked: &VersionVector) -> bool {
         // A lifetime comes before its members, so it hides none yet.
         let is_lifetime = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
-        if is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::Asker(asked)) {
+        let is_alive =
+            is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::Asker(asked));
+        if is_alive {
             self.replica.restore(key, entry);
             self.follow_event(key, &entry);
             self.note_kept(Kept::Offers);
         }
+        is_alive
     }
 
     fn note_kept(&mut self, kept: Kept) {

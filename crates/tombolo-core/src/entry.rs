@@ -167,7 +167,8 @@ pub enum Change<'a> {
     /// one that has not arrived yet (rule 7).
     Retract,
     /// Frees a record of a collection that has expired. A node that has kept the collection alive
-    /// keeps the record, and gives it back (rule 18).
+    /// keeps the record, and gives it back (rule 18). Of concurrent lifetimes it deletes those that
+    /// have lost, and leaves the winner for a later reclaim.
     Reclaim {
         /// The time at which the collection expired.
         deadline: Millis,

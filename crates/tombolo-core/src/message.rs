@@ -222,7 +222,7 @@ pub struct SyncEnd {
     /// reclaimed dots.
     pub live: Vec<LiveSet>,
     /// The dots that were removed ahead, which may be reclaimed ones.
-    pub removed_ahead: Vec<Dot>,
+    pub removed_ahead: Dots,
     /// The reclaimed dots (rule 18).
     pub reclaimed: Dots,
 }
@@ -232,7 +232,7 @@ impl SyncEnd {
     pub(crate) fn is_dead(&self, dot: Dot, seen: &VersionVector) -> bool {
         let theirs = self.live.iter().find(|theirs| theirs.origin == dot.origin);
         let is_gone = seen.covers(dot) && theirs.is_some_and(|it| !it.live.contains(dot.seq))
-            || self.removed_ahead.contains(&dot);
+            || dot.is_in(&self.removed_ahead);
         is_gone && !dot.is_in(&self.reclaimed)
     }
 }
@@ -365,6 +365,9 @@ pub struct Chunk {
     /// Further writes that the response may reflect, up to this chunk: the responder is catching
     /// up, or its table has changed during the walk (rule 16).
     pub ahead: VersionVector,
+    /// The dots that the responder has reclaimed, and that no earlier chunk has named. They are not
+    /// dead, although no key lists them (rule 18).
+    pub reclaimed: Dots,
     /// The keys of the chunk, with their entries.
     pub keys: Vec<ChunkKey>,
     /// Requests that the responder knows to be executed. They are sent before their writes, in

@@ -90,6 +90,11 @@ pub trait Store {
         None
     }
 
+    /// Returns the entry that counts among those of the record `lifetime`, if it has siblings.
+    fn winner_of(&self, _lifetime: &[u8]) -> Option<Dot> {
+        None
+    }
+
     /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline. The
     /// changes of an open batch do not count yet.
     fn hides_members(&self, _lifetime: &[u8], _time: Millis) -> bool {

@@ -448,6 +448,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
     /// go before any key. Returns false if there was nothing to free.
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
+        let is_merging = self.table.is_catching_up() && self.table.progress().next().is_some();
+        self.keyspace.evictor.merged = is_merging.then(|| self.table.seen());
         let before = self.held();
         let mut displaced = 0;
         let mut evicted = 0;

@@ -3,12 +3,13 @@
 //! An eviction is an ordinary delete, so it reaches every node and merges like any other. The node
 //! that executes a write makes room for it, in the written table or in its [`Neighbours`].
 
+use crate::encoding::PartKey;
 use crate::error::TransactionError;
-use crate::records::{PLACES, Records, Sampled};
+use crate::records::{Collection, PLACES, Records, Sampled};
 use crate::transaction::Transaction;
 use crate::usage::Usage;
-use std::{ops::Range, vec::IntoIter};
-use tombolo_core::{Evict, Millis, TableId};
+use std::{ops::Range, sync::Arc, vec::IntoIter};
+use tombolo_core::{Evict, Millis, TableId, VersionVector};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of keys that are sampled to choose victims, a quarter of them. Redis samples 5 for each.
@@ -72,7 +73,16 @@ impl Victim {
         let is_eligible = policy != Evict::NoEviction
             && (!policy.only_expiring()
                 || transaction.value(&self.key, |value| value.expires().is_some()));
-        Ok(is_eligible && !is_used && transaction.delete(&self.key)?)
+        // Upkeep frees no emptied lifetime while the table is catching up.
+        let found = transaction.records.is_catching_up().then(|| transaction.collection(&self.key));
+        let is_plain = |found: &Arc<dyn Collection>| found.remains().next().is_none();
+        let has_lifetime =
+            found.flatten().filter(is_plain).is_some_and(|it| it.lifetime().is_some());
+        let is_evicted = is_eligible && !is_used && transaction.delete(&self.key)?;
+        if is_evicted && has_lifetime {
+            transaction.delete_part(PartKey::lifetime(&self.key))?;
+        }
+        Ok(is_evicted)
     }
 }
 
@@ -94,6 +104,9 @@ pub(crate) struct Evictor {
     chosen: IntoIter<Candidate>,
     /// Victims in other tables, which the caller evicts once it has released this table's lock.
     pub(crate) displaced: Vec<(TableId, Victim)>,
+    /// While a sync is open: `seen`. A collection with later writes may have arrived only in part,
+    /// and its rest would stay behind.
+    pub(crate) merged: Option<VersionVector>,
     /// Place at which the next search begins. It goes round all tables at once.
     hand: u64,
     /// True if LFU halves the uses in this round of the hand.
@@ -197,7 +210,9 @@ impl Evictor {
             tables(&mut |table, policy, records| {
                 let age = |usage| self.aged(policy, usage);
                 places.end = records.sample(places.clone(), now, &age, &mut |sampled| {
-                    let Some(rank) = rank(policy, &sampled) else { return };
+                    let is_whole =
+                        |_: &_| table.is_some() || !self.is_arriving(records, sampled.key, now);
+                    let Some(rank) = rank(policy, &sampled).filter(is_whole) else { return };
                     let Sampled { key, usage, bytes, .. } = sampled;
                     let victim = Victim { key: key.into(), usage: age(usage), bytes };
                     found.push(Candidate { table, policy, rank, victim });
@@ -213,6 +228,12 @@ impl Evictor {
         }
         self.chosen = best_quarter(found).into_iter();
         PLACES - left
+    }
+
+    fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
+        let Some(merged) = &self.merged else { return false };
+        let found = records.collection(key, now);
+        found.is_some_and(|found| found.entries().any(|(_, entry)| !merged.covers(entry.dot)))
     }
 
     /// Returns the level of use that a key has after a visit.

@@ -153,12 +153,15 @@ impl<S: Store> Writer<'_, '_, S> {
         // The node measures its memory only now and then. The writes until then need leftovers too.
         let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
         let due = Millis(self.now.0.saturating_sub(max_drift));
-        // The keys that a round has left may have nothing to free. That is no reason to evict.
         for _ in 0..ATTEMPTS {
+            // The keys that a round has left may have nothing to free. That is no reason to evict.
+            let is_last = !self.keyspace.cleaner.has_work();
             let has_dead = self.keyspace.rules.has_collections
                 && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
-            if !has_dead || self.clean(Some(Limits { max_drift, step, ..usual }), is_spared) {
-                return has_dead;
+            let has_freed =
+                has_dead && self.clean(Some(Limits { max_drift, step, ..usual }), is_spared);
+            if has_freed || is_last {
+                return has_freed;
             }
         }
         false

@@ -142,9 +142,7 @@ impl Visit<'_, '_, '_> {
             && is_leaving
             && (deadline.is_some() || is_whole && !knowledge.may_await_members(&name));
         if may_go && (is_settled || !self.waits(is_needed, bytes.is_some())) {
-            // A lifetime that has lost must not outlast the winner on another node.
-            let expired = deadline.filter(|_| !knowledge.has_siblings(&name));
-            self.transaction.free_part(record, expired)?;
+            self.transaction.free_part(record, deadline)?;
         } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
             self.waiting.bytes += bytes;
             self.waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });

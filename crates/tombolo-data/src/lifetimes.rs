@@ -54,12 +54,8 @@ pub(crate) fn date<S: Store>(
         let oldest = records.collection(key, start.now).and_then(|found| found.oldest());
         let birth = Stamp(oldest.map_or(start.now, |oldest| oldest.min(start.now)).0 << 16);
         // A lifetime that has lost may belong to an earlier collection under this key.
-        let mut counts = None;
-        table.store().entries(record, &mut |entry| {
-            let lifetime = entry.value.and_then(Lifetime::parse);
-            counts = counts.max(lifetime.map(|it| (it, entry.dot, entry.original().stamp)));
-        });
-        let birth = counts.map_or(birth, |(.., inherited)| birth.min(inherited));
+        let counts = Lifetime::counting(table.store(), record);
+        let birth = counts.map_or(birth, |(.., inherited)| birth.min(inherited.stamp));
         Kind::Renew(table.me(), Original { stamp: birth, origin: table.me() })
     });
 }

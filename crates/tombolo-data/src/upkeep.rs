@@ -48,8 +48,8 @@ pub(crate) struct Knowledge<'k> {
     /// The writes that every member of the cluster has.
     pub(crate) stable: VersionVector,
     pub(crate) absence: Option<Absence>,
-    /// The lifetimes whose members cannot come back any more. `None` stands for all.
-    final_lifetimes: Option<VersionVector>,
+    /// The lifetimes whose members can neither arrive nor come back any more.
+    final_lifetimes: VersionVector,
     /// True if the step makes room for a write, so that nothing can wait.
     pub(crate) is_short: bool,
     pub(crate) is_level_15: bool,
@@ -67,15 +67,12 @@ impl<'k> Knowledge<'k> {
         let limits = table.limits();
         let absence = attendance.absence.clone();
         // The offer of a peer that has kept members comes before it confirms their reclaiming.
-        let final_lifetimes = (!table.reclaimed().is_empty()).then(|| {
-            let mut all = if table.may_restore() {
-                VersionVector::default()
-            } else {
-                attendance.confirmed.clone()
-            };
-            all.raise(table.me(), table.last_written());
-            all
-        });
+        let mut final_lifetimes = if table.may_restore() {
+            VersionVector::default()
+        } else {
+            attendance.confirmed.clone()
+        };
+        final_lifetimes.raise(table.me(), table.last_written());
         Knowledge {
             limits,
             seen,
@@ -88,10 +85,10 @@ impl<'k> Knowledge<'k> {
         }
     }
 
-    /// Returns true if the lifetime in `record` may be a renewal whose members are reclaimed here,
-    /// and about to be restored (rule 18).
+    /// Returns true if the lifetime in `record` may have overtaken its members, or may be a renewal
+    /// whose members are about to be restored (rule 18).
     pub(crate) fn may_await_members(&self, record: &[u8]) -> bool {
-        self.final_lifetimes.as_ref().is_some_and(|all| !self.covers(all, record))
+        !self.covers(&self.final_lifetimes, record)
     }
 
     /// Returns the birth of the oldest lifetime of the collection under `key` (rule 18).

@@ -1,7 +1,7 @@
 //! Delivery of frames, steps of sync responses, and queues that overflow.
 
 use crate::fault::Fault;
-use crate::invariant::{apart, check_rest};
+use crate::invariant::{apart, check_rest, room};
 use crate::network::{Channel, Lane};
 use crate::oracle::Cause;
 use crate::process::Process;
@@ -31,8 +31,10 @@ impl World {
             }
             self.set_silent(channel.to, channel.from, false);
             let held = apart::before(self, channel.to, channel.from);
+            let memory = room::before(self, channel.to);
             let delivered = self.arrive(channel, &bytes);
-            if let Err(violation) = apart::after(self, channel.to, channel.from, &held) {
+            let checked = apart::after(self, channel.to, channel.from, &held);
+            if let Err(violation) = checked.and_then(|()| room::after(self, channel.to, memory)) {
                 self.found.get_or_insert(violation);
             }
             match delivered {

@@ -3,7 +3,7 @@
 use crate::backups::Backup;
 use crate::blackout::Blackout;
 use std::collections::BTreeMap;
-use tombolo_core::{Declaration, Dot, Dropped, Entry, Epochs, Member, TableId, VersionVector};
+use tombolo_core::{Declaration, Dots, Dropped, Entry, Epochs, Member, TableId, VersionVector};
 
 /// A snapshot of one table, as its file holds it.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub struct Recording {
 #[derive(PartialEq, Default, Debug)]
 pub(crate) struct Moment {
     pub(crate) seen: VersionVector,
-    pub(crate) removed_ahead: Vec<Dot>,
+    pub(crate) removed_ahead: Dots,
     /// Every entry with its key, sorted by dot.
     pub(crate) entries: Vec<(Box<[u8]>, Entry)>,
 }

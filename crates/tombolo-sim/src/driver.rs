@@ -243,7 +243,7 @@ impl World {
             Notice::Lost { table, missing } => {
                 self.sight(Sight::Lost);
                 self.oracle.logs.entry(table).or_default().lost.join(&missing);
-                if let Err(violation) = check_lost(self, process, &missing) {
+                if let Err(violation) = check_lost(self, process, table, &missing) {
                     self.found.get_or_insert(violation);
                 }
             }

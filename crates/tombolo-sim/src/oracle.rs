@@ -82,8 +82,8 @@ pub struct Log {
     index: HashMap<Dot, usize>,
     by_key: BTreeMap<Box<[u8]>, Vec<usize>>,
     replaced_by: BTreeMap<Dot, Vec<Dot>>,
-    /// The dots that some node has reclaimed. That does not replace them.
-    reclaimed: BTreeSet<Dot>,
+    /// The ops that have reclaimed each dot. That does not replace it.
+    reclaimed_by: BTreeMap<Dot, Vec<Dot>>,
     origins: BTreeSet<Incarnation>,
     /// Each clear marker, with the last write of each origin that its writer had of the key.
     clears: Vec<(Dot, VersionVector)>,
@@ -146,10 +146,8 @@ impl Log {
         self.index.insert(op.dot, at);
         self.origins.insert(op.dot.origin);
         for dot in &op.replaces {
-            match op.is_reclaim() {
-                true => drop(self.reclaimed.insert(*dot)),
-                false => self.replaced_by.entry(*dot).or_default().push(op.dot),
-            }
+            let ends = if op.is_reclaim() { &mut self.reclaimed_by } else { &mut self.replaced_by };
+            ends.entry(*dot).or_default().push(op.dot);
         }
         let same_key = self.by_key.entry(op.key.clone()).or_default();
         // Keep the ops of a key sorted by rank, because every check asks for a key's newest events.
@@ -207,7 +205,12 @@ impl Log {
 
     /// Tests if some node has reclaimed `dot`.
     pub fn was_reclaimed(&self, dot: Dot) -> bool {
-        self.reclaimed.contains(&dot)
+        self.reclaimed_by.contains_key(&dot)
+    }
+
+    /// Returns the ops that have reclaimed `dot`.
+    pub fn reclaimers(&self, dot: Dot) -> &[Dot] {
+        self.reclaimed_by.get(&dot).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the ops whose writers saw and replaced `dot`.

@@ -107,6 +107,10 @@ impl Store for SimStore {
         self.shipped.lifetime_showing(lifetime, member, time)
     }
 
+    fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
+        self.shipped.winner_of(lifetime)
+    }
+
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
         self.shipped.hides_members(lifetime, time)
     }

@@ -33,7 +33,7 @@ pub struct TableStatus {
     pub seen: Vec<(String, u64)>,
     /// True if the table takes writes.
     pub writable: bool,
-    /// True if the table is synced with every linked node.
+    /// True if the table is synced with every linked node, and has the same leader.
     pub complete: bool,
     /// True while readers on this node may see parts of transactions. See
     /// `Node::catching_up`.

@@ -530,13 +530,12 @@ impl Store for ConcurrentStore {
         of: &EntryRef<'_>,
         at: Millis,
     ) -> Option<(Dot, Original)> {
-        let mut latest = None;
-        self.entries(key, &mut |entry| {
-            let ranked = |value| Some((Lifetime::parse(value)?, entry.dot, entry.original()));
-            latest = latest.max(entry.value.and_then(ranked));
-        });
-        let (value, dot, birth) = latest.filter(|(value, ..)| at < value.deadline)?;
+        let (value, dot, birth) = Lifetime::counting(self, key).filter(|it| at < it.0.deadline)?;
         (value.cutoff(at) <= of.original().stamp.millis()).then_some((dot, birth))
+    }
+
+    fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
+        Lifetime::winner(self, lifetime)
     }
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {

@@ -2,15 +2,15 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dots, read_entry, read_map, read_option, read_seq,
-    read_set, read_vector, write_dots, write_entry, write_map, write_option, write_set,
-    write_vector,
+    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
+    read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
+    write_set, write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, Incarnation, LiveSet, Purpose, Rest, Stamp,
-    SyncBody, SyncEnd,
+    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dot, DotSet, Dots, Incarnation, LiveSet, Purpose,
+    Rest, Stamp, SyncBody, SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -22,9 +22,10 @@ const ASK_MORE: u8 = 5;
 
 // Tags of level 16.
 const ASK_WITH_RECLAIMED: u8 = 6;
-const DONE_WITH_RECLAIMED: u8 = 7;
+const DONE_WITH_SETS: u8 = 7;
 const OFFER: u8 = 8;
 const FULL: u8 = 9;
+const CHUNK_WITH_RECLAIMED: u8 = 10;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -33,6 +34,10 @@ const LOOK: u8 = 3;
 
 /// Shortest encoding of a key in a chunk: its length and two counts.
 const LEAST_KEY: usize = 3;
+
+/// Number of removed-ahead dots beyond which their list might not fit into a frame. A cache has
+/// that many when it evicts during a large merge.
+const MOST_LISTED: u64 = 4 << 20;
 
 pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
@@ -53,7 +58,7 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::varint(out, begin.lacking);
         }
         SyncBody::Chunk(chunk) => {
-            out.push(CHUNK);
+            write_tag(out, [CHUNK, CHUNK_WITH_RECLAIMED], &chunk.reclaimed);
             write_chunk(out, chunk);
         }
         SyncBody::Offer => out.push(OFFER),
@@ -62,14 +67,41 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::u64(out, *missing);
         }
         SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed }) => {
-            write_tag(out, [DONE, DONE_WITH_RECLAIMED], reclaimed);
+            let count: u64 = removed_ahead.values().map(DotSet::len).sum();
+            let has_sets = !reclaimed.is_empty() || count > MOST_LISTED;
+            out.push(if has_sets { DONE_WITH_SETS } else { DONE });
             write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
             });
-            write_dots(out, removed_ahead);
+            if has_sets {
+                write_map(out, removed_ahead, write_set);
+                write_map(out, reclaimed, write_set);
+            } else {
+                write::count(out, count as usize);
+                Dot::each(removed_ahead).for_each(|dot| write_dot(out, dot));
+            }
         }
     }
+}
+
+fn read_end(reader: &mut Reader<'_>, has_sets: bool) -> Read<SyncEnd> {
+    let live = reader.list("live", 8 + LEAST_SET, read_live)?;
+    let mut end = SyncEnd { live, ..SyncEnd::default() };
+    if has_sets {
+        end.removed_ahead = read_sets(reader, "removed ahead")?;
+        end.reclaimed = read_sets(reader, "reclaimed")?;
+    } else {
+        for _ in 0..reader.count("removed ahead", LEAST_DOT)? {
+            let Dot { origin, seq } = read_dot(reader, "removed ahead")?;
+            end.removed_ahead.entry(origin).or_default().insert(seq);
+        }
+    }
+    Ok(end)
+}
+
+fn read_sets(reader: &mut Reader<'_>, field: &'static str) -> Read<Dots> {
+    read_map(reader, field, 8 + LEAST_SET, |reader| read_set(reader, field))
 }
 
 /// Writes the first of two tags, or the second and the `reclaimed` dots if there are any.
@@ -86,7 +118,7 @@ fn read_reclaimed(reader: &mut Reader<'_>, follow: bool) -> Read<Dots> {
     if !follow {
         return Ok(Dots::new());
     }
-    let dots = read_map(reader, "reclaimed", 8 + LEAST_SET, |it| read_set(it, "reclaimed"))?;
+    let dots = read_sets(reader, "reclaimed")?;
     // A message without any has the other tag.
     if dots.is_empty() { Err(reader.unknown("reclaimed", 0u8)) } else { Ok(dots) }
 }
@@ -108,14 +140,15 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
                 lacking: reader.varint("lacking")?,
             }))
         }
-        CHUNK => read_chunk(reader.rename("sync chunk")).map(SyncBody::Chunk),
+        tag @ (CHUNK | CHUNK_WITH_RECLAIMED) => {
+            let reclaimed = read_reclaimed(reader.rename("sync chunk"), tag != CHUNK)?;
+            read_chunk(reader, reclaimed).map(SyncBody::Chunk)
+        }
         OFFER => Ok(SyncBody::Offer),
         FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
-        tag @ (DONE | DONE_WITH_RECLAIMED) => Ok(SyncBody::Done(SyncEnd {
-            reclaimed: read_reclaimed(reader.rename("sync done"), tag != DONE)?,
-            live: reader.list("live", 8 + LEAST_SET, read_live)?,
-            removed_ahead: read_dots(reader, "removed ahead")?,
-        })),
+        tag @ (DONE | DONE_WITH_SETS) => {
+            read_end(reader.rename("sync done"), tag != DONE).map(SyncBody::Done)
+        }
         other => Err(reader.unknown("step", other)),
     }
 }
@@ -161,9 +194,7 @@ fn read_ask(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Ask> {
         reclaimed,
         seen: read_vector(reader, "seen")?,
         rest: read_option(reader, "rest", read_rest)?,
-        live_beyond: read_map(reader, "live beyond", 8 + LEAST_SET, |reader| {
-            read_set(reader, "live beyond")
-        })?,
+        live_beyond: read_sets(reader, "live beyond")?,
         sums: read_map(reader, "sums", 16, |reader| reader.u64("sums"))?,
         purpose: read_purpose(reader)?,
     })
@@ -198,7 +229,7 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_remembered(out, &chunk.requests);
 }
 
-fn read_chunk(reader: &mut Reader<'_>) -> Read<Chunk> {
+fn read_chunk(reader: &mut Reader<'_>, reclaimed: Dots) -> Read<Chunk> {
     let seen_since = read_vector(reader, "seen since")?;
     let ahead = read_vector(reader, "ahead")?;
     let keys = reader.list("keys", LEAST_KEY, |reader| {
@@ -209,7 +240,7 @@ fn read_chunk(reader: &mut Reader<'_>) -> Read<Chunk> {
         })
     })?;
     let requests = read_remembered(reader)?;
-    Ok(Chunk { seen_since, ahead, keys, requests })
+    Ok(Chunk { seen_since, ahead, reclaimed, keys, requests })
 }
 
 fn read_live(reader: &mut Reader<'_>) -> Read<LiveSet> {

@@ -162,23 +162,37 @@ fn a_full_cache_evicts_as_it_merges() {
     let limit = LIMIT.to_string();
     let nodes = trio(&["--drills", "--max-memory", &limit, "--maxmemory-policy", "allkeys-lru"]);
     split(&nodes);
-    each(&nodes[0], 0..110 * PERCENT, "SET left# $");
-    each(&nodes[2], 0..110 * PERCENT, "SET right# $");
-    heal(&nodes);
-    let value = "x".repeat(VALUE);
-    for number in 0..10 * PERCENT {
-        // A leader waits for its syncs, but no write is refused for lack of memory.
-        let reply = nodes[1].call(&["SET", &format!("meanwhile{number}"), &value]);
-        assert!(!matches!(&reply, Reply::Error(it) if it.starts_with("OOM")), "{reply:?}");
-        if reply != Reply::Simple("OK".into()) {
-            break;
-        }
+    for (node, side) in [(0, "left"), (2, "right")] {
+        each(&nodes[node], 0..50 * PERCENT, &format!("SET {side}# $"));
+        each(&nodes[node], 0..60 * PERCENT, "SET both# $");
     }
+    heal(&nodes);
+    each(&nodes[1], 0..10 * PERCENT, "SET meanwhile# $");
     wait_until_whole(&nodes);
     wait_until_equal(&nodes);
     each(&nodes[1], 0..10 * PERCENT, "SET afterwards# $");
     assert!(records(&nodes[0]) > Some(30 * PERCENT), "{:?} are left", records(&nodes[0]));
     assert_within_bound(&nodes);
+}
+
+#[test]
+fn a_cache_that_merges_evicts_no_part_of_a_hash() {
+    const KEYS: Range<usize> = 0..100 * PERCENT / 8;
+    let limit = LIMIT.to_string();
+    let nodes = trio(&["--drills", "--max-memory", &limit, "--maxmemory-policy", "allkeys-random"]);
+    split(&nodes);
+    for (node, side) in [(0, "left"), (2, "right")] {
+        each(&nodes[node], KEYS, &format!("HSET {side}# a $ b $ c $ d $ e $ f $ g $ h $"));
+        each(&nodes[node], KEYS, &format!("EXPIRE {side}# 9000"));
+    }
+    heal(&nodes);
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    for side in ["left", "right"] {
+        let sizes = each(&nodes[1], KEYS, &format!("HLEN {side}#"));
+        assert!(sizes.iter().all(|it| matches!(it, Reply::Integer(0 | 8))), "{sizes:?}");
+        assert!(!each(&nodes[1], KEYS, &format!("TTL {side}#")).contains(&Reply::Integer(-1)));
+    }
 }
 
 #[test]

@@ -11,5 +11,6 @@ pub use cluster::ClusterClock;
 pub use dot::Dot;
 pub use hlc::Clock;
 pub use live::DotSet;
+pub(crate) use origins::unite;
 pub use origins::{DIGEST_PARTS, Dots, Origins, digest_part};
 pub use vector::VersionVector;

@@ -11,7 +11,17 @@ use alloc::vec::Vec;
 /// Sets of dots of several origins.
 pub type Dots = BTreeMap<Incarnation, DotSet>;
 
+/// Adds the dots `more` to `dots`.
+pub(crate) fn unite(dots: &mut Dots, more: &Dots) {
+    more.iter().for_each(|(origin, more)| *dots.entry(*origin).or_default() |= more);
+}
+
 impl Dot {
+    /// Returns each of `dots`, in order.
+    pub fn each(dots: &Dots) -> impl Iterator<Item = Dot> + '_ {
+        dots.iter().flat_map(|(&origin, seqs)| seqs.iter().map(move |seq| Dot { origin, seq }))
+    }
+
     /// Returns true if the dot is one of `dots`.
     pub fn is_in(self, dots: &Dots) -> bool {
         dots.get(&self.origin).is_some_and(|of_origin| of_origin.contains(self.seq))
@@ -28,7 +38,7 @@ struct Known {
     /// Sum of [`fingerprint_of`](crate::fingerprint_of) over the live values of the origin.
     sum: u64,
     /// Dots of the origin above `seen` that were superseded before they arrived.
-    removed_ahead: BTreeSet<u64>,
+    removed_ahead: DotSet,
     /// True if `seen` moved since the last report.
     news: bool,
 }
@@ -111,7 +121,7 @@ impl Origins {
             Some(known) => {
                 dot.seq <= known.seen
                     || known.live.contains(dot.seq)
-                    || known.removed_ahead.contains(&dot.seq)
+                    || known.removed_ahead.contains(dot.seq)
             }
             None => dot.seq <= self.seen(dot.origin),
         }
@@ -149,12 +159,12 @@ impl Origins {
     /// Returns true if each origin is kept once, and its removed-ahead dots lie above `seen` and
     /// are counted.
     fn is_consistent(&self) -> bool {
-        let ahead: usize = self.known.iter().map(|(_, known)| known.removed_ahead.len()).sum();
-        ahead == self.removed_ahead
+        let ahead: u64 = self.known.iter().map(|(_, known)| known.removed_ahead.len()).sum();
+        ahead == self.removed_ahead as u64
             && self.known.is_sorted_by(|(one, _), (next, _)| one < next)
             && self.known.iter().all(|(origin, known)| {
                 !self.settled.contains_key(origin)
-                    && known.removed_ahead.first().is_none_or(|first| *first > known.seen)
+                    && known.removed_ahead.min().is_none_or(|first| first > known.seen)
             })
     }
 
@@ -202,14 +212,14 @@ impl Origins {
 
     /// Takes back that `dot` was removed ahead, because it is restored (rule 18).
     pub fn forget_removed(&mut self, dot: Dot) {
-        self.removed_ahead -= usize::from(self.unsettle(dot.origin).removed_ahead.remove(&dot.seq));
+        self.removed_ahead -= usize::from(self.unsettle(dot.origin).removed_ahead.remove(dot.seq));
     }
 
     /// Forgets which dots of `origin` are dead. Only a strict table may: see rule 17.
     pub fn rewind(&mut self, origin: Incarnation) {
         let known = self.unsettle(origin);
         known.seen = 0;
-        self.removed_ahead -= core::mem::take(&mut known.removed_ahead).len();
+        self.removed_ahead -= core::mem::take(&mut known.removed_ahead).len() as usize;
     }
 
     /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
@@ -222,11 +232,9 @@ impl Origins {
         let known = self.unsettle(origin);
         known.seen = seq;
         known.news = true;
-        // The set is usually empty, and the check saves a split for each op.
+        // The set is usually empty, and the check saves a search for each op.
         if !known.removed_ahead.is_empty() {
-            let kept = known.removed_ahead.split_off(&seq.saturating_add(1));
-            let covered = core::mem::replace(&mut known.removed_ahead, kept).len();
-            self.removed_ahead -= covered;
+            self.removed_ahead -= known.removed_ahead.remove_range(..=seq) as usize;
         }
     }
 
@@ -238,6 +246,11 @@ impl Origins {
     /// The live dots of `origin` above `seq`. This copies nothing if there are none.
     pub fn live_above(&self, origin: Incarnation, seq: u64) -> DotSet {
         self.known(origin).map(|known| known.live.above(seq)).unwrap_or_default()
+    }
+
+    /// Returns true if a dot is live above the `reach` of its origin.
+    pub fn has_live_above(&self, reach: impl Fn(Incarnation) -> u64) -> bool {
+        self.known.iter().any(|(origin, known)| !known.live.above(reach(*origin)).is_empty())
     }
 
     /// Number of live dots of `origin`.
@@ -295,12 +308,9 @@ impl Origins {
     }
 
     /// Every dot that was removed ahead.
-    pub fn removed_ahead(&self) -> Vec<Dot> {
-        let mut dots = Vec::with_capacity(self.removed_ahead);
-        for (origin, known) in &self.known {
-            dots.extend(known.removed_ahead.iter().map(|seq| Dot { origin: *origin, seq: *seq }));
-        }
-        dots
+    pub fn removed_ahead(&self) -> Dots {
+        let some = self.known.iter().filter(|(_, known)| !known.removed_ahead.is_empty());
+        some.map(|(origin, known)| (*origin, known.removed_ahead.clone())).collect()
     }
 
     /// Number of dots that were removed ahead.

@@ -83,7 +83,7 @@ impl fmt::Display for SyncBody {
             SyncBody::Full { missing } => write!(f, "I lack {missing} bytes to merge"),
             SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
             SyncBody::Done(SyncEnd { live, removed_ahead, .. }) => {
-                let ahead = removed_ahead.len();
+                let ahead: u64 = removed_ahead.values().map(|dots| dots.len()).sum();
                 write!(f, "done, live dots of {} origins, {ahead} removed ahead", live.len())
             }
         }

@@ -403,6 +403,8 @@ pub enum Notice {
     Forgotten {
         /// The process that was forgotten.
         node: NodeId,
+        /// True if it had said goodbye. Any other may be running beyond a split.
+        has_left: bool,
     },
     /// A table was altered, here or elsewhere.
     Altered {

@@ -5,11 +5,12 @@ use super::context::Context;
 use super::event::{Effect, Effects};
 use super::host::Tables;
 use super::leadership::{Leadership, Surroundings};
-use super::replication::Replication;
+use super::replication::{Replicated, Replication};
 use super::requests::{Requests, Witness};
+use super::strangers::Strangers;
 use crate::atomic::{Asking, Reply, RequestId};
 use crate::clock::Dot;
-use crate::declaration::Consistency;
+use crate::declaration::{Consistency, Evict};
 use crate::id::{Incarnation, TableId};
 use crate::lease::{Duty, Relay};
 use crate::members::Members;
@@ -34,6 +35,7 @@ pub(super) struct Leaders {
 struct Led {
     table: TableId,
     leadership: Leadership,
+    strangers: Strangers,
     /// The duty that the table was given last.
     duty: Duty,
     requests: Requests,
@@ -68,6 +70,7 @@ impl Leaders {
         let led = Led {
             table,
             leadership,
+            strangers: Strangers::default(),
             duty: Duty::default(),
             requests: Requests::new(table),
             is_overdue: false,
@@ -195,6 +198,12 @@ impl Leaders {
     /// Forgets the route and the lease of `peer`.
     pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
         self.of(table).leadership.unlinked(peer);
+        self.of(table).strangers.forget(peer);
+    }
+
+    /// The peers with which this node has yet to agree on the leader of `table`.
+    pub(super) fn strangers(&self, table: TableId) -> impl Iterator<Item = Incarnation> + '_ {
+        self.tables[&table].strangers.waiting()
     }
 
     /// Takes the steps that follow from time and from a change of links, routes or tables.
@@ -211,7 +220,7 @@ impl Leaders {
             false => Standing::Ordinary,
         };
         for table in concerned.iter().copied() {
-            self.of(table).drive(cx, now, standing, &replication[table].peers().collect());
+            self.of(table).drive(cx, now, standing, &replication[table]);
         }
     }
 
@@ -236,7 +245,9 @@ impl Leaders {
             let doubted = cx.paths.doubted();
             replication[table].peers().all(|peer| !doubted.contains(&peer))
         };
-        requests.is_empty() && (!leadership.is_wanted() || trusts_all())
+        requests.is_empty()
+            && self.strangers(table).next().is_none()
+            && (!leadership.is_wanted() || trusts_all())
     }
 }
 
@@ -339,20 +350,31 @@ impl Led {
         cx: &mut Context<impl Tables>,
         now: Millis,
         standing: Standing,
-        peers: &BTreeSet<Incarnation>,
+        replicated: &Replicated,
     ) {
         let known = &cx.catalog[self.table];
         if known.writable {
-            for to in self.leadership.take_untold_ready(peers) {
+            for to in self.leadership.take_untold_ready(&replicated.peers().collect()) {
                 self.send(to, AtomicMessage::Ready, &mut cx.effects);
             }
         }
         if known.declaration.consistency == Consistency::Ordered {
             self.leadership.want();
         }
+        let keeps_leader =
+            self.leadership.is_wanted() && known.declaration.evict != Evict::NoEviction;
+        for peer in replicated.peers() {
+            self.strangers.meet(peer, keeps_leader && replicated.was_open_at_meeting(peer));
+        }
         if !self.leadership.is_wanted() {
             return;
         }
+        // The table may be busy, so it is locked only for a stranger.
+        if self.strangers.waiting().next().is_some() {
+            let Led { table, strangers, leadership, .. } = self;
+            cx.catalog.with(*table, |table| strangers.advance(table, replicated, leadership));
+        }
+        let peers = &self.strangers.known().clone();
         let doubted = &cx.paths.doubted();
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
@@ -398,7 +420,7 @@ impl Led {
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
-        leadership.settle(now, peers, doubted, asking);
+        leadership.settle(now, peers, doubted, self.strangers.awaited(), asking);
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|route| {
             let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));
@@ -414,7 +436,7 @@ impl Led {
             self.duty.clone_from(&duty);
             cx.catalog.with(self.table, |table| table.set_duty(duty));
         }
-        for to in self.leadership.take_untold(peers) {
+        for to in self.leadership.take_untold(&self.strangers.listeners()) {
             let following = AtomicMessage::Following(self.leadership.following().clone());
             self.send(to, following, &mut cx.effects);
         }

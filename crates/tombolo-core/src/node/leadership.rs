@@ -26,7 +26,7 @@ pub(super) struct Surroundings<'a> {
     pub(super) me: &'a NodeId,
     /// `None` while this node's copy of the table is not open, so that it cannot lead.
     pub(super) standing: Option<Standing>,
-    /// The linked peers that replicate the table.
+    /// The linked peers that replicate the table, and are no strangers.
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(super) doubted: &'a BTreeSet<Incarnation>,
@@ -105,6 +105,11 @@ impl Leadership {
     /// Returns true if the linked peer said that its copy is open.
     pub(super) fn is_ready(&self, peer: Incarnation) -> bool {
         self.ready.contains(&peer)
+    }
+
+    /// Returns true if the linked peer has made an announcement.
+    pub(super) fn has_heard(&self, peer: Incarnation) -> bool {
+        self.heard.contains_key(&peer)
     }
 
     pub(super) fn on_ready(&mut self, peer: Incarnation) {
@@ -246,12 +251,14 @@ impl Leadership {
     }
 
     /// Grants or withdraws this node's lease. `doubted` has the peers whose links keep breaking.
-    /// `asking` returns when a peer last sent a piece of a sync that is under way.
+    /// `asking` returns when a peer last sent a piece of a sync that is under way. A leader
+    /// also waits for the `strangers`.
     pub(super) fn settle(
         &mut self,
         now: Millis,
         peers: &BTreeSet<Incarnation>,
         doubted: &BTreeSet<Incarnation>,
+        mut strangers: impl Iterator<Item = Incarnation>,
         asking: impl Fn(Incarnation) -> Option<Millis>,
     ) {
         let is_over = |since: Millis| now.since(since) >= STUCK;
@@ -272,7 +279,9 @@ impl Leadership {
                 None => self.had_granted || !self.is_ready(peer),
             }
         };
-        let lease = self.mine.route.is_some() && peers.iter().copied().all(consents);
+        let lease = self.mine.route.is_some()
+            && (!self.leads() || strangers.all(|peer| self.had_granted && is_stuck(peer)))
+            && peers.iter().copied().all(consents);
         self.had_granted |= lease;
         if lease != self.mine.lease {
             self.mine.lease = lease;

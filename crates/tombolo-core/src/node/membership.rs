@@ -244,7 +244,7 @@ impl Membership {
             if cx.members.named(&node.name).is_none() {
                 self.dials.forget(&node);
                 cx.paths.forget(&node);
-                cx.effects.notify(Notice::Forgotten { node });
+                cx.effects.notify(Notice::Forgotten { node, has_left: state == MemberState::Left });
             }
         }
         cx.catalog.ids().for_each(|id| cx.catalog.show_owners(id, &cx.members));

@@ -18,6 +18,7 @@ mod dial;
 mod join;
 mod links;
 mod steady;
+mod strangers;
 
 mod context;
 

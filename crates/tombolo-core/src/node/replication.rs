@@ -51,6 +51,8 @@ pub(super) struct Replicated {
     /// The linked peers that replicate the table, each with true once a sync with the peer has
     /// completed.
     peers: BTreeMap<Incarnation, bool>,
+    /// The peers that were met while this copy was open.
+    met_open: BTreeSet<Incarnation>,
     admitted: BTreeMap<Incarnation, Admission>,
     filling: Filling,
     reports: Reports,
@@ -79,6 +81,10 @@ impl Replicated {
     /// Returns true if `peer` replicates the table, and no sync with it has completed.
     pub(super) fn awaits_sync(&self, peer: Incarnation) -> bool {
         self.peers.get(&peer) == Some(&false)
+    }
+
+    pub(super) fn was_open_at_meeting(&self, peer: Incarnation) -> bool {
+        self.met_open.contains(&peer)
     }
 
     pub(super) fn admission(&self, peer: Incarnation) -> Option<Admission> {
@@ -214,6 +220,7 @@ impl Replication {
         id: TableId,
     ) {
         self.add_peer(peer, id);
+        self.of(id).met_open.extend(cx.catalog[id].writable.then_some(peer));
         cx.effects.push(Effect::Attach { table: id, to: peer });
         // A table that is still being filled asks one peer after the other.
         if self.is_past_filling(cx, id) {
@@ -231,6 +238,7 @@ impl Replication {
     pub(super) fn detach(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
         let state = self.of(id);
         state.peers.remove(&peer);
+        state.met_open.remove(&peer);
         state.admitted.remove(&peer);
         state.filling.forget(peer);
         state.reports.forget(peer);

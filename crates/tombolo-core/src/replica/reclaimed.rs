@@ -42,9 +42,17 @@ impl Reclaimed {
 
     /// Returns a copy of all dots.
     pub fn to_dots(&self) -> Dots {
+        self.beyond(&Dots::new())
+    }
+
+    /// Returns the dots that are not among the `known`.
+    pub fn beyond(&self, known: &Dots) -> Dots {
         let mut all = Dots::new();
         for (origin, dots) in self.generations().into_iter().flatten() {
-            *all.entry(*origin).or_default() |= dots;
+            let new = known.get(origin).map_or_else(|| dots.clone(), |known| dots - known);
+            if !new.is_empty() {
+                *all.entry(*origin).or_default() |= new;
+            }
         }
         all
     }

@@ -53,7 +53,9 @@ impl<S: Store> Replica<S> {
     /// Returns true if `entry` of `key` is alive here at `time`, although `by` has reclaimed it.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if self.store.may_hide_others(key) {
-            return self.store.hides_members(key, time);
+            // Without the winner, a sibling that has lost would count.
+            return self.store.hides_members(key, time)
+                || self.store.winner_of(key) == Some(entry.dot);
         }
         let record = self.store.lifetime_of(key).filter(|_| !self.store.is_cleared(key, entry));
         let showing = record.and_then(|record| self.store.lifetime_showing(&record, entry, time));
@@ -75,8 +77,9 @@ impl<S: Store> Replica<S> {
     }
 
     /// Takes in the end of a response whose answerer has `seen`: its removed-ahead dots, those that
-    /// it has reclaimed, and those that are reclaimed here and dead there.
-    pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) {
+    /// it has reclaimed, and those that are reclaimed here and dead there. Returns true if a
+    /// reclaimed dot was new to this replica.
+    pub fn adopt_removals(&mut self, seen: &VersionVector, end: &SyncEnd) -> bool {
         for theirs in &end.live {
             let reclaimed = end.reclaimed.get(&theirs.origin);
             self.reclaimed.change(theirs.origin, |mine| {
@@ -86,8 +89,8 @@ impl<S: Store> Replica<S> {
                 *mine -= dead;
             });
         }
-        self.adopt_unknown(&end.reclaimed);
-        for dot in end.removed_ahead.iter().copied() {
+        let has_adopted = self.adopt_unknown(&end.reclaimed);
+        for dot in Dot::each(&end.removed_ahead) {
             if !dot.is_in(&end.reclaimed) {
                 self.reclaimed.remove(dot);
             }
@@ -97,19 +100,22 @@ impl<S: Store> Replica<S> {
             }
         }
         self.reclaimed.disturb();
+        has_adopted
     }
 
-    /// Notes those of `theirs` as reclaimed that this replica has never taken in.
-    fn adopt_unknown(&mut self, theirs: &Dots) {
+    /// Notes those of `theirs` as reclaimed that this replica has never taken in. Returns true if
+    /// there are any.
+    fn adopt_unknown(&mut self, theirs: &Dots) -> bool {
+        let mut has_adopted = false;
         let removed_ahead = self.origins.removed_ahead();
         for (origin, dots) in theirs.iter().filter(|(origin, _)| **origin != self.me) {
             let seen = self.origins.seen(*origin);
             let mut unknown = dots - self.origins.live_above(*origin, seen);
             unknown.remove_range(..=seen);
-            for dot in removed_ahead.iter().filter(|dot| dot.origin == *origin) {
-                unknown.remove(dot.seq);
-            }
+            removed_ahead.get(origin).into_iter().for_each(|removed| unknown -= removed);
+            has_adopted |= !unknown.is_empty();
             self.reclaimed.insert_all(*origin, unknown);
         }
+        has_adopted
     }
 }

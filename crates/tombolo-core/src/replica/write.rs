@@ -60,6 +60,10 @@ impl<S: Store> Replica<S> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
+        let winner = match change {
+            Change::Reclaim { .. } => self.store.winner_of(key),
+            _ => None,
+        };
         let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
         // Each node that adds an object owns a copy, so the object outlasts all but the last.
         let is_copy_of_another = |entry: &EntryRef<'_>| {
@@ -70,7 +74,7 @@ impl<S: Store> Replica<S> {
         store.entries(key, &mut |entry| {
             let hidden = owners.hides(entry.owner());
             let stays = hidden || keeps_copies && is_copy_of_another(&entry);
-            if stays && !precedence.removes_unseen(entry.mark.epoch) {
+            if stays && !precedence.removes_unseen(entry.mark.epoch) || winner == Some(entry.dot) {
                 // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
                 // remove it.
@@ -92,7 +96,9 @@ impl<S: Store> Replica<S> {
             Change::Delete | Change::Retract if !visible => return None,
             Change::Reclaim { .. } if meant.is_none() => return None,
             Change::Retract => (None, None, newest),
-            Change::Reclaim { deadline } => (self.reclaims().then_some(deadline), None, None),
+            Change::Reclaim { deadline } => {
+                ((self.reclaims() && winner.is_none()).then_some(deadline), None, None)
+            }
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
             Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),

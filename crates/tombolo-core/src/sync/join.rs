@@ -7,8 +7,9 @@
 use super::damage;
 use super::removals::Dead;
 use super::survey::{Growth, Survey};
-use crate::clock::{Dot, VersionVector};
+use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
+use crate::entry::EntryRef;
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::progress::Peers;
 use crate::replica::{Reclaimer, Replica};
@@ -36,6 +37,10 @@ pub(super) struct Join {
     repairs: bool,
     /// `seen` of this table at the request.
     asked: VersionVector,
+    /// The dots that the chunks have named as reclaimed.
+    reclaimed: Dots,
+    /// True if a reclaimed member was sent, and is not alive here.
+    pub(super) has_refused: bool,
     report: SyncReport,
     pub(super) growth: Growth,
     /// All writes that the response may reflect so far.
@@ -83,8 +88,8 @@ impl Join {
     pub(super) fn survey<S: Store>(&self, replica: &Replica<S>) -> Survey {
         let mut survey = Survey::after(self.horizon.clone(), self.report.brought > 0);
         for waiting in &self.waiting {
-            if let Piece::Keys(keys, _) = &waiting.piece {
-                survey.on_keys(replica, keys);
+            if let Piece::Keys(keys, seen) = &waiting.piece {
+                survey.on_keys(replica, keys, seen);
             }
         }
         survey
@@ -108,6 +113,7 @@ impl Join {
         content.executed_mut().learn_all(&chunk.requests);
         self.horizon.join(&chunk.seen_since);
         self.horizon.join(&chunk.ahead);
+        unite(&mut self.reclaimed, &chunk.reclaimed);
         if chunk.keys.is_empty() {
             return;
         }
@@ -218,10 +224,35 @@ impl Join {
                 damage::repair(content, found);
             }
             self.report.brought += found.entries.len() as u64;
-            self.report.removed += merge(content, found, seen, &self.asked);
+            self.report.removed += self.merge_key(content, found, seen);
         }
         self.report.conflicts +=
             content.conflicts().siblings().len().saturating_sub(siblings) as u64;
+    }
+
+    /// Merges one key of a chunk. An event is removed here if the responder has seen it, and
+    /// neither lists it as live nor has reclaimed it. Returns the number of removed events.
+    fn merge_key<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        found: &ChunkKey,
+        seen: &VersionVector,
+    ) -> u64 {
+        let mut dead = Vec::new();
+        content.replica().store().entries(&found.key, &mut |EntryRef { dot, .. }| {
+            if seen.covers(dot) && !found.lists(dot) && !dot.is_in(&self.reclaimed) {
+                dead.push(dot);
+            }
+        });
+        // Remove the dead dots together with each new entry, so that readers never find the key
+        // empty. Removing a dot twice does no harm.
+        for entry in &found.entries {
+            if content.replica().reclaimed().contains(entry.dot) {
+                self.has_refused |= !content.restore(&found.key, entry.as_ref(), &self.asked);
+            }
+            content.merge(&found.key, &dead, Some(entry.as_ref()));
+        }
+        dead.len() as u64
     }
 }
 
@@ -232,8 +263,8 @@ pub(super) fn claim<S: Store>(
     seen: &VersionVector,
     end: &SyncEnd,
 ) {
+    content.adopt_removals(seen, end);
     let replica = content.replica_mut();
-    replica.adopt_removals(seen, end);
     // Rule 4d: `seen` moves last, when nothing is left to remove.
     let me = replica.me();
     // Skip this node's own component: only local writes advance it.
@@ -241,31 +272,6 @@ pub(super) fn claim<S: Store>(
         replica.claim(origin, seq);
     }
     peers.join_all_arrivals(replica);
-}
-
-/// Merges one key of a chunk. An event is removed here if the responder has seen it and does not
-/// list it as live. Returns the number of removed events.
-fn merge<S: Store>(
-    content: &mut Content<S>,
-    found: &ChunkKey,
-    seen: &VersionVector,
-    asked: &VersionVector,
-) -> u64 {
-    let mut dead = Vec::new();
-    content.replica().store().entries(&found.key, &mut |entry| {
-        if seen.covers(entry.dot) && !found.lists(entry.dot) {
-            dead.push(entry.dot);
-        }
-    });
-    // Remove the dead dots together with each new entry, so that readers never find the key empty.
-    // Removing a dot twice does no harm.
-    for entry in &found.entries {
-        if content.replica().reclaimed().contains(entry.dot) {
-            content.restore(&found.key, entry.as_ref(), asked);
-        }
-        content.merge(&found.key, &dead, Some(entry.as_ref()));
-    }
-    dead.len() as u64
 }
 
 /// Removes an event that is dead or reclaimed at the responder, which has `seen`.

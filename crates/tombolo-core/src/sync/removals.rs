@@ -118,8 +118,8 @@ impl Removals {
                 dead.insert(theirs.origin, gone);
             }
         }
-        for dot in &self.end.removed_ahead {
-            if origins.is_live(*dot) {
+        for dot in Dot::each(&self.end.removed_ahead) {
+            if origins.is_live(dot) {
                 dead.entry(dot.origin).or_default().insert(dot.seq);
             }
         }

@@ -113,6 +113,8 @@ pub struct Syncs {
     open: BTreeMap<Incarnation, Open>,
     /// The peers that may hold reclaimed records, and were not asked since that became known.
     offers: BTreeSet<Incarnation>,
+    /// The peers whose last response had a member that was not taken back.
+    refused: BTreeSet<Incarnation>,
     last_session: u64,
     damage: Damage,
     overriding: Overriding,
@@ -209,6 +211,11 @@ impl Syncs {
         self.offers.insert(peer);
     }
 
+    /// Returns true if `peer` shows a member that is reclaimed and hidden here. It may renew it.
+    pub fn has_refused(&self, peer: Incarnation) -> bool {
+        self.refused.contains(&peer)
+    }
+
     /// Returns true if `peer` has offered a sync that was not requested yet.
     pub fn has_offer(&self, peer: Incarnation) -> bool {
         self.offers.contains(&peer)
@@ -274,6 +281,7 @@ impl Syncs {
     pub fn forget(&mut self, peer: Incarnation) {
         self.open.remove(&peer);
         self.offers.remove(&peer);
+        self.refused.remove(&peer);
         self.overriding.forget(peer);
         self.damage.forget(peer);
     }
@@ -308,11 +316,12 @@ impl Syncs {
         is_admitted: bool,
     ) {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session);
-        let Some(Open { sink, progress, .. }) = open else { return };
+        let Some(Open { sink, progress, seen: Some(seen), .. }) = open else { return };
         let Sink::Join(join) = sink else { return };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        if chunk.entries() > 0 && !join.growth.allows(replica, (chunk, later), memory, is_admitted)
+        if chunk.entries() > 0
+            && !join.growth.allows(replica, (chunk, later), seen, memory, is_admitted)
         {
             *sink = Sink::Survey(join.survey(replica));
         }
@@ -351,7 +360,7 @@ impl Syncs {
             Sink::Join(join) => join.on_chunk(content, chunk, seen, room),
             Sink::Fill(join) => join.on_chunk(content, chunk, seen, 0),
             Sink::Preview(preview) => preview.on_chunk(content.replica(), chunk, &seen),
-            Sink::Survey(survey) => survey.on_chunk(content.replica(), chunk),
+            Sink::Survey(survey) => survey.on_chunk(content.replica(), chunk, &seen),
             Sink::Override => return self.overriding.on_chunk(content, chunk),
         }
         Vec::new()
@@ -375,6 +384,11 @@ impl Syncs {
             self.damage.search(peer, &open.asked, seen, &end.live, content.replica());
         }
         open.removals = Some(Removals::new(end));
+    }
+
+    /// Returns true if the open sync with `peer` only measures its response (rule 19).
+    pub fn is_surveying(&self, peer: Incarnation) -> bool {
+        self.open.get(&peer).is_some_and(|open| matches!(open.sink, Sink::Survey(_)))
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.
@@ -487,6 +501,12 @@ impl Syncs {
                 {
                     join.merge_rest(content, Some((seen, end)));
                     join::claim(content, peers, seen, end);
+                }
+                // This very sync may have removed the lifetime that hid the member.
+                if !join.has_refused {
+                    self.refused.remove(&peer);
+                } else if self.refused.insert(peer) {
+                    self.offers.insert(peer);
                 }
                 Finished::Complete(join.report())
             }

@@ -1,6 +1,6 @@
 //! The responding side of a sync (rules 4b to 4d).
 
-use crate::clock::{DotSet, Dots, VersionVector, digest_part};
+use crate::clock::{DotSet, Dots, VersionVector, digest_part, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
@@ -29,7 +29,7 @@ struct Response {
     /// `seen` of this table at the capture.
     seen: VersionVector,
     /// The final `Done` message, prepared at the capture.
-    done: SyncBody,
+    done: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<u64>,
     /// Position in the list of executed requests up to which the list was sent.
@@ -40,6 +40,8 @@ struct Response {
     todo: Vec<Box<[u8]>>,
     /// The writes beyond the capture that the last chunk must name (rule 16).
     ahead: VersionVector,
+    /// The reclaimed dots of this table that chunks have named.
+    named: Dots,
 }
 
 /// The causal context of the asker.
@@ -100,7 +102,7 @@ impl Responses {
         let mut asker = Context { seen, live_beyond, reclaimed };
         // `Done` is captured together with `seen`, though sent last. Otherwise the asker would
         // remove a value that was overwritten behind the walk, and lack the newer one.
-        let done = SyncBody::Done(match purpose {
+        let done = match purpose {
             // A partial filling neither removes entries nor advances `seen`, so it needs no live
             // dots.
             Purpose::Fill { .. } => SyncEnd::default(),
@@ -109,7 +111,7 @@ impl Responses {
                 removed_ahead: replica.origins().removed_ahead(),
                 reclaimed: replica.reclaimed().to_dots(),
             },
-        });
+        };
         let lacking = match purpose {
             // An estimate is enough: the parts are of nearly equal size.
             Purpose::Fill { of, .. } => lacking(replica, &asker).div_ceil(u64::from(of)),
@@ -132,6 +134,7 @@ impl Responses {
             markers,
             todo: Vec::new(),
             ahead: replica.ahead(),
+            named: Dots::new(),
         };
         self.0.insert(peer, response);
         let clock = replica.last_stamp();
@@ -167,8 +170,8 @@ impl Responses {
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
             Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
-            let Response { session, done, .. } = self.0.remove(&peer).expect("it was there above");
-            return Answered::Send(session, done);
+            let response = self.0.remove(&peer).expect("it was there above");
+            return Answered::Send(response.session, response.end(content.replica()));
         };
         match chunk {
             Some(chunk) => Answered::Send(response.session, SyncBody::Chunk(chunk)),
@@ -178,6 +181,19 @@ impl Responses {
 }
 
 impl Response {
+    /// The last message. A member that was reclaimed ahead of the walk is in no chunk, and the
+    /// asker would take it for dead.
+    fn end<S: Store>(mut self, replica: &Replica<S>) -> SyncBody {
+        let reclaimed = replica.reclaimed().beyond(&self.done.reclaimed);
+        for LiveSet { origin, live } in &self.done.live {
+            let since = reclaimed.get(origin).map(|dots| dots & live);
+            if let Some(since) = since.filter(|dots| !dots.is_empty()) {
+                *self.done.reclaimed.entry(*origin).or_default() |= since;
+            }
+        }
+        SyncBody::Done(self.done)
+    }
+
     /// The next chunk of executed requests; `None` if no request is left to send.
     fn requests_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let (requests, next) = content.executed().after(self.requests, most);
@@ -249,6 +265,8 @@ impl Response {
         debug_assert!(content.replica().origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = content.replica().origins().seen_vector().beyond(&self.seen);
         chunk.ahead = content.replica().ahead();
+        chunk.reclaimed = replica.reclaimed().beyond(&self.named);
+        unite(&mut self.named, &chunk.reclaimed);
         Some(chunk)
     }
 

@@ -63,24 +63,27 @@ impl Growth {
         &mut self,
         replica: &Replica<S>,
         (chunk, later): (&Chunk, u64),
+        seen: &VersionVector,
         memory: MemoryUse,
         is_admitted: bool,
     ) -> bool {
         let entries = chunk.entries();
-        let (count, room) = if is_admitted { (entries, 3) } else { (entries + later, 2) };
-        let room = memory.room(room);
+        let count = if is_admitted { entries } else { entries + later };
+        let room = memory.room(2);
         let sent = chunk.keys.iter().map(|key| key.size() as u64).sum::<u64>();
         // Most syncs are far from the limit, and need not look up each key twice.
         if (sent / entries + MOST_OVERHEAD).saturating_mul(count) <= room {
             return true;
         }
         let before = self.bytes.max(0) as u64;
-        let of_chunk: i64 = chunk.keys.iter().map(|key| growth_by(replica, key)).sum();
+        let of_chunk: i64 = chunk.keys.iter().map(|key| growth_by(replica, key, seen)).sum();
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
+        let of_chunk = of_chunk.max(0) as u64;
         if is_admitted {
-            return of_chunk.max(0) as u64 <= room;
+            return of_chunk <= memory.room(3);
         }
-        let rest = (self.bytes.max(0) as u64 / self.entries).saturating_mul(count);
+        // One large value may follow many small ones.
+        let rest = (self.bytes.max(0) as u64 / self.entries).saturating_mul(count).max(of_chunk);
         rest <= room || memory.is_small(before.saturating_add(rest))
     }
 }
@@ -106,7 +109,18 @@ pub(super) struct Survey {
     /// All writes that the response may reflect.
     horizon: VersionVector,
     has_merged: bool,
-    is_pruning: bool,
+    pass: Pass,
+}
+
+/// A walk over the records that are dead at the responder.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Pass {
+    #[default]
+    Counting,
+    /// Removes all but lifetimes.
+    Pruning,
+    /// Removes the lifetimes that hide nothing any more.
+    PruningLifetimes,
 }
 
 impl Survey {
@@ -115,15 +129,25 @@ impl Survey {
         Survey { horizon, has_merged, ..Survey::default() }
     }
 
-    pub(super) fn on_chunk<S: Store>(&mut self, replica: &Replica<S>, chunk: &Chunk) {
+    pub(super) fn on_chunk<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        chunk: &Chunk,
+        seen: &VersionVector,
+    ) {
         self.horizon.join(&chunk.seen_since);
         self.horizon.join(&chunk.ahead);
-        self.on_keys(replica, &chunk.keys);
+        self.on_keys(replica, &chunk.keys, seen);
     }
 
-    pub(super) fn on_keys<S: Store>(&mut self, replica: &Replica<S>, keys: &[ChunkKey]) {
+    pub(super) fn on_keys<S: Store>(
+        &mut self,
+        replica: &Replica<S>,
+        keys: &[ChunkKey],
+        seen: &VersionVector,
+    ) {
         for found in keys {
-            self.bytes += growth_by(replica, found);
+            self.bytes += growth_by(replica, found, seen);
             replica.store().entries(&found.key, &mut |entry| {
                 self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
             });
@@ -131,12 +155,12 @@ impl Survey {
     }
 
     pub(super) fn is_pruning(&self) -> bool {
-        self.is_pruning
+        self.pass != Pass::Counting
     }
 
     /// Makes the further steps remove the dead records.
     pub(super) fn prune<S: Store>(&mut self, content: &mut Content<S>, removals: &mut Removals) {
-        self.is_pruning = true;
+        self.pass = Pass::Pruning;
         content.replica_mut().run_ahead(self.horizon.iter());
         removals.restart();
     }
@@ -149,11 +173,23 @@ impl Survey {
         seen: &VersionVector,
         removals: &mut Removals,
     ) -> bool {
-        let Some(found) = removals.step(seen, content.replica(), false) else { return false };
+        let Some(found) = removals.step(seen, content.replica(), false) else {
+            let goes_on = self.pass == Pass::Pruning;
+            if goes_on {
+                self.pass = Pass::PruningLifetimes;
+                removals.restart();
+            }
+            return goes_on;
+        };
         for dead in found.iter().filter(|dead| !dead.dot.is_in(&self.spared)) {
-            if !self.is_pruning {
+            let (store, time) = (content.replica().store(), content.replica().time());
+            let is_free = || {
+                !store.may_hide_others(&dead.key)
+                    || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time)
+            };
+            if self.pass == Pass::Counting {
                 self.bytes -= dead.bytes as i64;
-            } else if !content.replica().store().may_hide_others(&dead.key) {
+            } else if is_free() {
                 // The table may have stopped catching up meanwhile.
                 content.replica_mut().run_ahead(self.horizon.iter());
                 join::remove(content, dead, seen, removals.end());
@@ -163,18 +199,17 @@ impl Survey {
     }
 
     pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
-        let origins = replica.origins();
-        let is_unseen = |origin| !origins.live_above(origin, seen.reach(origin)).is_empty();
         Need {
             bytes: self.bytes.max(0) as u64,
-            has_own_records: origins.iter().any(is_unseen),
+            has_own_records: replica.origins().has_live_above(|origin| seen.reach(origin)),
             has_merged: self.has_merged,
         }
     }
 }
 
-/// Returns the bytes that a key gains, if its new entries replace all that the responder lacks.
-fn growth_by<S: Store>(replica: &Replica<S>, found: &ChunkKey) -> i64 {
+/// Returns the bytes that a key gains from a responder that has `seen`. Concurrent values stay side
+/// by side until the merge is over, unless the last writer wins.
+fn growth_by<S: Store>(replica: &Replica<S>, found: &ChunkKey, seen: &VersionVector) -> i64 {
     let size =
         |value: Option<&[u8]>| (found.key.len() + value.map_or(0, <[u8]>::len) + OVERHEAD) as i64;
     let origins = replica.origins();
@@ -186,7 +221,8 @@ fn growth_by<S: Store>(replica: &Replica<S>, found: &ChunkKey) -> i64 {
         return 0;
     };
     replica.store().entries(&found.key, &mut |entry| {
-        growth -= if found.lists(entry.dot) { 0 } else { size(entry.value) };
+        let may_go = seen.covers(entry.dot) || replica.remembers_deletes();
+        growth -= if may_go && !found.lists(entry.dot) { size(entry.value) } else { 0 };
     });
     growth
 }

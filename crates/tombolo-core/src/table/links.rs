@@ -109,6 +109,11 @@ impl<S: Store> Table<S> {
         self.peers.iter().any(|(peer, _)| has_all(peer))
     }
 
+    /// Returns true if the table holds a record that the reports of `peer` do not cover.
+    pub(crate) fn has_unseen_by(&self, peer: Incarnation) -> bool {
+        self.origins().has_live_above(|origin| self.stability.reach(peer, origin))
+    }
+
     /// Sets the other members of the cluster. Only stability depends on them.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
         // No member can send a strict table an older write.
@@ -180,6 +185,10 @@ impl<S: Store> Table<S> {
             Some(progress) => progress.on_held(held),
             // The member gets writes through other nodes, and no link here breaks when that ends.
             None => self.content.replica_mut().reclaimed_mut().disturb(),
+        }
+        let is_news = |(origin, seq)| seq > self.stability.reach(about, origin);
+        if self.syncs.has_refused(about) && changes.iter().any(is_news) {
+            self.syncs.on_offer(about);
         }
         let replica = self.content.replica();
         self.stability.on_report(about, changes, fingerprint, replica, now);

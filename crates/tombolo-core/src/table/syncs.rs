@@ -93,6 +93,11 @@ impl<S: Store> Table<S> {
         self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted);
     }
 
+    /// Returns true if the open sync with `peer` only measures its response.
+    pub(crate) fn is_surveying(&self, peer: Incarnation) -> bool {
+        self.syncs.is_surveying(peer)
+    }
+
     /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,
     /// unless it has new entries for their keys.
     pub fn prune(&mut self, peer: Incarnation) {

@@ -191,7 +191,7 @@ impl Replica {
             entries,
             seen: self.table.seen(),
             fingerprint: self.table.fingerprint(),
-            removed_ahead: self.table.origins().removed_ahead(),
+            removed_ahead: Dot::each(&self.table.origins().removed_ahead()).collect(),
         }
     }
 

@@ -161,7 +161,7 @@ fn a_member_that_another_node_forgets_is_forgotten_here() {
     node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
     let gone = Member { forgotten: 1, ..node.members().named("third").unwrap().member.clone() };
     let effects = receives(&mut node, &peer(), Message::Members(vec![gone]));
-    let notice = Notice::Forgotten { node: third() };
+    let notice = Notice::Forgotten { node: third(), has_left: false };
     assert!(effects.contains(&Effect::Notice(notice)), "{effects:?}");
 }
 

@@ -3,7 +3,8 @@
 //! A change of the expiry is one write, however many members there are, and it also covers members
 //! that arrive later. The latest of several concurrent changes wins.
 
-use tombolo_core::Millis;
+use super::{PartKey, Role};
+use tombolo_core::{Dot, Millis, Original, Store};
 
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -36,6 +37,26 @@ impl Lifetime {
             .ok()?
             .map(|number| Millis(u64::from_be_bytes(number)));
         Some(Lifetime { version, deadline, floor })
+    }
+
+    /// Returns the lifetime that counts among the entries of `record`, with its dot and its birth.
+    pub fn counting(store: &dyn Store, record: &[u8]) -> Option<(Lifetime, Dot, Original)> {
+        let mut counts = None;
+        store.entries(record, &mut |entry| {
+            let lifetime = entry.value.and_then(Lifetime::parse);
+            counts = counts.max(lifetime.map(|it| (it, entry.dot, entry.original())));
+        });
+        counts
+    }
+
+    /// Returns the dot of the lifetime that counts, if `record` holds several.
+    pub fn winner(store: &dyn Store, record: &[u8]) -> Option<Dot> {
+        let mut values = 0;
+        let is_lifetime = PartKey::parse(record).is_some_and(|part| part.role == Role::Lifetime);
+        if is_lifetime {
+            store.entries(record, &mut |entry| values += usize::from(entry.value.is_some()));
+        }
+        (values > 1).then(|| Lifetime::counting(store, record))?.map(|(_, dot, _)| dot)
     }
 
     /// Encodes the lifetime as the value of its record.

@@ -324,9 +324,7 @@ impl StreamMut<'_, '_> {
             if mark.passed > StreamId::MIN && run.first <= after {
                 if !self.has_written(&run) {
                     let (gaps, lost) = stream.gaps_in(id, run.first..=mark.passed);
-                    self.editor
-                        .transaction
-                        .note_lost_gaps(lost + stream.crowded(id, &gaps, StreamId::MIN));
+                    self.editor.transaction.note_lost_gaps(lost + stream.crowded(id, &gaps));
                     mark.gaps = gaps;
                 }
                 self.put(&mark_name(group, generation, &id), &mark)?;

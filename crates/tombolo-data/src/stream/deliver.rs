@@ -157,14 +157,15 @@ impl GroupMut<'_, '_, '_> {
             progress.read = Some(counts.added);
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
+        // A later sync may crowd a gap, so each delivery looks at the earlier ones again.
+        let mut lost_gaps = if delivered > 0 { group.crowded() } else { 0 };
         for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
             let mark = Mark { passed, progress, gaps: gaps.unwrap_or_default() };
-            self.stream
-                .editor
-                .transaction
-                .note_lost_gaps(lost + stream.crowded(run, &mark.gaps, before));
+            let earlier = mark.gaps.partition_point(|gap| gap.first <= before);
+            lost_gaps += lost + stream.crowded(run, &mark.gaps[earlier..]);
             self.stream.put(&group.mark_in(run), &mark)?;
         }
+        self.stream.editor.transaction.note_lost_gaps(lost_gaps);
         self.note_attempt(consumer, delivered > 0 && needs_acknowledgement)?;
         Ok(delivered)
     }

@@ -48,11 +48,10 @@ impl Stream {
         (gaps, lost)
     }
 
-    /// Counts the gaps after the id `passed` that have too many entries of other runs to be
-    /// searched to their ends.
-    pub(super) fn crowded(&self, run: RunId, gaps: &[Gap], passed: StreamId) -> u64 {
+    /// Counts the gaps that have too many entries of other runs to be searched to their ends.
+    pub(super) fn crowded(&self, run: RunId, gaps: &[Gap]) -> u64 {
         let is_crowded = |gap: &&Gap| self.along(run, gap.first..=gap.last).nth(SEARCHED).is_some();
-        gaps.iter().filter(|gap| gap.first > passed).filter(is_crowded).count() as u64
+        gaps.iter().filter(is_crowded).count() as u64
     }
 
     /// Returns true if an entry of `run` has arrived in `gap`.

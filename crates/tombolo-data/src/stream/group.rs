@@ -143,6 +143,11 @@ impl Stream {
 }
 
 impl<'s> Group<'s> {
+    /// Counts the gaps that are not searched to their ends.
+    pub(super) fn crowded(&self) -> u64 {
+        self.marks.iter().map(|(run, mark)| self.stream.crowded(*run, &mark.gaps)).sum()
+    }
+
     /// The name of the group.
     pub fn name(&self) -> &'s [u8] {
         self.name

@@ -30,10 +30,31 @@ const SHORTENED: &[Step] =
     &[Step::Add(0, 0), Step::Persist(0), Step::Op(1, 0), Step::Expire(1, 10), Step::Tick];
 const MORE_UPKEEP: Limits = Limits { upkeep_ops: Some(3), prelude: SHORTENED, ..OPS };
 const THREE_WITH_OPS: Limits = Limits { nodes: 3, commands: 3, prelude: SHARED, ..OPS };
+const ALL_HOLD: Limits = Limits { prelude: HELD_BY_ALL, ..THREE };
+const RENEWED: &[Step] =
+    &[Step::Add(0, 0), Step::Expire(0, 10), Step::Sync(1, 0), Step::Persist(1)];
+const ADOPTED: Limits = Limits { prelude: RENEWED, ..THREE_WITH_OPS };
+const OUTRANKED: &[Step] =
+    &[Step::Add(0, 0), Step::Sync(1, 0), Step::Expire(0, 20), Step::Expire(1, 10), Step::Tick];
+const RELAYED: Limits = Limits { prelude: EXPIRED, ..THREE_WITH_OPS };
+const WITH_SIBLINGS: Limits = Limits { commands: 4, prelude: SIBLINGS, ..THREE };
 
 /// The configurations of the tests. They include each one in [`WRONG`], with the right rule.
-pub const SMALL: &[Limits] =
-    &[TWO, ONE_WRITER, THREE, OPS, AFTER_EXPIRY, NEW_KEY, RENEWAL, THREE_WITH_OPS];
+pub const SMALL: &[Limits] = &[
+    TWO,
+    ONE_WRITER,
+    THREE,
+    OPS,
+    AFTER_EXPIRY,
+    NEW_KEY,
+    RENEWAL,
+    THREE_WITH_OPS,
+    RELAYED,
+    MORE_UPKEEP,
+    WITH_SIBLINGS,
+    ALL_HOLD,
+    ADOPTED,
+];
 
 /// The configurations of the binary.
 pub const LARGE: &[Limits] = &[
@@ -59,17 +80,19 @@ pub const WRONG: &[Limits] = &[
     Limits { wrong: &[Variant::OfferNotAwaited], ..OPS },
     Limits { wrong: &[Variant::OfferIgnored], ..THREE_WITH_OPS },
     Limits { wrong: &[Variant::BirthOfLoserInherited], ..NEW_KEY },
+    Limits { wrong: &[Variant::OnlyReclaimersAwait], ..RELAYED },
+    Limits { wrong: &[Variant::RefusalIsFinal], ..MORE_UPKEEP },
+    Limits { wrong: &[Variant::AdoptionIsFinal], ..ADOPTED },
+    Limits { wrong: &[Variant::ChunkKillsReclaimed], ..WITH_SIBLINGS },
+    Limits { wrong: &[Variant::WinnerDeleted], ..TWO },
+    Limits { wrong: &[Variant::WinnerGoesFirst], ..ALL_HOLD },
 ];
 
 /// One configuration for each excuse, in which the rule breaks a promise without it.
 pub const EXCUSED: &[Limits] = &[
     Limits { denied: Some(Excuse::WrittenAnew), ..RENEWAL },
-    Limits { denied: Some(Excuse::SyncNotDue), ..MORE_UPKEEP },
-    Limits { denied: Some(Excuse::MembersInTransit), nodes: 3, commands: 3, ..OPS },
-    Limits { denied: Some(Excuse::SiblingKilled), commands: 4, prelude: SIBLINGS, ..THREE },
     Limits { denied: Some(Excuse::MemberMissed), ..TWO },
-    Limits { denied: Some(Excuse::SiblingsDeleted), ..TWO },
     Limits { denied: Some(Excuse::SiblingHidden), ..TWO },
-    Limits { denied: Some(Excuse::LoserOutlives), prelude: HELD_BY_ALL, ..THREE },
+    Limits { denied: Some(Excuse::LoserOutlives), prelude: OUTRANKED, ..AFTER_EXPIRY },
     Limits { denied: Some(Excuse::LifetimeRefused), ..THREE_WITH_OPS },
 ];

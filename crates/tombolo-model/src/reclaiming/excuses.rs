@@ -7,36 +7,24 @@ use super::rule::Dots;
 
 /// A case in which rule 18 breaks a promise.
 ///
-/// Only the first is intended. The model frees without waiting for stability, so the code meets
-/// most others only if it does not wait either: for lack of memory, or for a forgotten member.
+/// Only the first loses a member, and a string is lost in the same way. In the others a member
+/// outlives an expiry that did not reach it in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Excuse {
     /// A key that is written anew after its expiry outranks an earlier renewal that its writer has
     /// not seen (`docs/types.md`). The members of the expired collection may be lost.
     WrittenAnew,
-    /// A node deletes an emptied lifetime while a peer keeps its members, and no sync is due. The
-    /// node refused the members for a lifetime that the same sync then removed. They may be lost.
-    SyncNotDue,
-    /// A node deletes a lifetime that arrived before its members, and has never held them. Those
-    /// members may be lost. The table is whole meanwhile, because only the ops of a leader follow
-    /// the writes of other origins (rule 16).
-    MembersInTransit,
-    /// A chunk kills a sibling that the answerer has only reclaimed. That sibling may be lost.
-    SiblingKilled,
     /// A node frees a lifetime without having heard of a member. That member may never expire. An
     /// `EXPIRE` or `PERSIST` that sees it counts as a renewal of the old collection.
     MemberMissed,
-    /// The same, if the node deletes expired siblings. Its return then brings the member back on
-    /// the nodes that have hidden it.
-    SiblingsDeleted,
     /// A lifetime goes while it hides an older sibling of a shown member. That sibling may show
     /// once the newer one is deleted.
     SiblingHidden,
-    /// A lifetime is reclaimed by a node that lacks a lesser one. The lesser one counts then, and
-    /// an idle node or a later lifetime may bring the expired members back.
+    /// A lifetime is reclaimed before it meets a lesser one, which counts then. An `EXPIRE` or
+    /// `PERSIST` that follows counts as a concurrent renewal.
     LoserOutlives,
     /// A node refuses a lifetime that was reclaimed ahead, and so shows its expired members. An
-    /// `EXPIRE` or `PERSIST` there counts as a concurrent renewal.
+    /// `EXPIRE` or `PERSIST` there counts as a concurrent renewal too.
     LifetimeRefused,
 }
 

@@ -54,6 +54,18 @@ pub enum Variant {
     OfferIgnored,
     /// A lifetime also inherits the births of the siblings that have lost.
     BirthOfLoserInherited,
+    /// A node without reclaimed dots deletes another node's lifetime at once.
+    OnlyReclaimersAwait,
+    /// A node does not ask again for members that it has refused.
+    RefusalIsFinal,
+    /// A node does not ask the others for members that a sync has brought as reclaimed.
+    AdoptionIsFinal,
+    /// A chunk kills the siblings that the answerer has only reclaimed.
+    ChunkKillsReclaimed,
+    /// The winner among expired lifetimes is deleted with the losers.
+    WinnerDeleted,
+    /// A node follows the reclaim of a lifetime, although it holds a lesser one.
+    WinnerGoesFirst,
 }
 
 /// The limits of one search.

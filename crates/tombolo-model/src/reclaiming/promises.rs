@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::Limits;
-use super::excuses::{Excuse, Excused};
+use super::excuses::Excuse;
 use super::rule::{Dots, Replica, World, each};
 use super::state::State;
 
@@ -25,12 +25,9 @@ pub enum Violation {
 }
 
 /// The excuses for [`Violation::RenewedMemberLost`].
-const MAY_LOSE: &[Excuse] =
-    &[Excuse::WrittenAnew, Excuse::SyncNotDue, Excuse::MembersInTransit, Excuse::SiblingKilled];
+const MAY_LOSE: &[Excuse] = &[Excuse::WrittenAnew];
 /// The excuses for [`Violation::ExpiredMemberShows`], beside those that are part of a [`Witness`].
-const MAY_SHOW: &[Excuse] = &[Excuse::SiblingHidden, Excuse::LoserOutlives];
-/// The excuses for [`Violation::IdleNodeChangesMembers`].
-const MAY_CHANGE: &[Excuse] = &[Excuse::SiblingsDeleted, Excuse::LoserOutlives];
+const MAY_SHOW: &[Excuse] = &[Excuse::SiblingHidden];
 
 /// The facts about a lifetime that only the promises use.
 #[derive(Clone, Copy, Hash)]
@@ -60,17 +57,10 @@ pub fn orders(nodes: usize) -> [Vec<(usize, usize)>; 2] {
 }
 
 /// Syncs each pair once. Returns true if that changed nothing.
-fn is_settled(
-    nodes: &mut [Replica; 3],
-    pairs: &[(usize, usize)],
-    world: &World<'_>,
-    excused: &mut Excused,
-) -> bool {
+fn is_settled(nodes: &mut [Replica; 3], pairs: &[(usize, usize)], world: &World<'_>) -> bool {
     let before = *nodes;
     pairs.iter().fold(true, |is_quiet, &(asker, answerer)| {
-        let request = nodes[asker];
-        nodes[asker] = world.sync(&request, &nodes[answerer]);
-        excused[Excuse::SiblingKilled] |= request.killed_reclaimed(&nodes[asker], &nodes[answerer]);
+        (nodes[asker], _) = world.sync(&nodes[asker], &nodes[answerer]);
         is_quiet && nodes[asker] == before[asker]
     })
 }
@@ -105,18 +95,14 @@ impl State {
         let world = World::new(&self.writes, self.now, limits);
         let mut nodes = self.nodes;
         let mut excused = self.excused;
-        let converges = (0..20).any(|_| is_settled(&mut nodes, pairs, &world, &mut excused))
+        let converges = (0..20).any(|_| is_settled(&mut nodes, pairs, &world))
             && nodes[..limits.nodes].iter().all(|node| node.live == nodes[0].live);
         excused[Excuse::WrittenAnew] = self.outranked(&world);
         let shown = world.shown(nodes[0].live);
         let read = world.read(nodes[0].live);
         let lost = self.renewed(&world) & !shown & !excused.any_of(MAY_LOSE, limits);
         let expired = self.expired(&world) & read & !excused.any_of(MAY_SHOW, limits);
-        if nodes[0].live & self.beaten == 0 {
-            excused[Excuse::LoserOutlives] |= world.outlived(&nodes[0]) & read;
-        }
-        let differs = |without: Dots| (without ^ read) & !excused.any_of(MAY_CHANGE, limits) != 0;
-        let changes = |away| self.shown_without(away, limits, &world).is_some_and(differs);
+        let changes = |away| self.shown_without(away, limits, &world).is_some_and(|it| it != read);
         let checks = [
             (!converges, Violation::NoConvergence),
             (lost != 0, Violation::RenewedMemberLost),
@@ -132,14 +118,8 @@ impl State {
         let one = (away + 1) % limits.nodes;
         let other = (away + limits.nodes - 1) % limits.nodes;
         let mut nodes = self.nodes;
-        (self.idle[away]
-            && is_settled(
-                &mut nodes,
-                &[(one, other), (other, one)],
-                world,
-                &mut Excused::default(),
-            ))
-        .then(|| world.read(nodes[one].live))
+        (self.idle[away] && is_settled(&mut nodes, &[(one, other), (other, one)], world))
+            .then(|| world.read(nodes[one].live))
     }
 
     /// Returns the latest `EXPIRE` or `PERSIST`.

@@ -63,11 +63,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Returns the live dots that are dead `after` a sync, although `answerer` only reclaimed them.
-    pub fn killed_reclaimed(&self, after: &Replica, answerer: &Replica) -> Dots {
-        self.live & after.dead & answerer.reclaimed
-    }
-
     fn put(&mut self, dots: Dots) {
         self.live |= dots & !self.dead;
         self.reclaimed &= !dots;
@@ -150,15 +145,6 @@ impl<'a> World<'a> {
         self.hidden(live) & !self.buried(live)
     }
 
-    /// Returns the members that a reclaimed lifetime would hide, if greater than the live ones.
-    pub fn outlived(&self, node: &Replica) -> Dots {
-        let Some(winner) = self.winner(node.live) else { return 0 };
-        let reclaimed = each(node.reclaimed & self.lifetimes).map(|dot| self.lifetime(dot));
-        let greater = reclaimed.filter(|lifetime| *lifetime > self.lifetime(winner));
-        let cutoff = greater.map(|it| it.cutoff(self.now)).max().unwrap_or(0);
-        self.before(cutoff, node.live | node.reclaimed)
-    }
-
     fn covers(&self, dot: usize, member: usize, other: &Replica) -> bool {
         let lifetime = self.lifetime(dot);
         let stamp = self.writes[member].stamp;
@@ -176,7 +162,9 @@ impl<'a> World<'a> {
             return self.covers(winner, dot, other);
         }
         let is_ahead = self.now < self.lifetime(winner).deadline;
-        self.remains(live) != 0 || is_ahead && self.shown(live) != 0
+        let has_siblings = (live & self.lifetimes).count_ones() > 1;
+        let hides_losers = dot == winner && has_siblings && !self.has(Variant::WinnerGoesFirst);
+        self.remains(live) != 0 || is_ahead && self.shown(live) != 0 || hides_losers
     }
 
     /// Keeps or reclaims one live dot that the other node has reclaimed.
@@ -216,21 +204,24 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Returns the asker after a sync (rule 4). `request` is the asker before the sync.
-    pub fn sync(&self, request: &Replica, answerer: &Replica) -> Replica {
+    /// Returns the asker after a sync (rule 4), and true if it must ask again. `request` is the
+    /// asker before the sync.
+    pub fn sync(&self, request: &Replica, answerer: &Replica) -> (Replica, bool) {
         let mut asker = *request;
         if request == answerer {
-            return asker;
+            return (asker, false);
         }
         let lacking = answerer.live & !request.seen & !request.reclaimed;
         // A request does not tell the answerer which dots are dead.
         let asked = Replica { seen: request.seen, ..Replica::default() };
         let wanted = answerer.live & request.reclaimed;
         let kept = select(wanted, |dot| self.keeps(dot, answerer.live, &asked));
-        // A chunk cannot tell a reclaimed sibling from a dead one.
-        asker.kill(self.beside(request.live & answerer.seen & !answerer.live, lacking | kept));
+        let spared = if self.has(Variant::ChunkKillsReclaimed) { 0 } else { answerer.reclaimed };
+        let unlisted = request.live & answerer.seen & !answerer.live;
+        asker.kill(self.beside(unlisted & !spared, lacking | kept));
         asker.put(lacking | kept & self.lifetimes);
         asker.put(select(kept & self.members, |dot| self.keeps(dot, asker.live, &asked)));
+        let has_refused = kept & asker.reclaimed != 0;
         let gone = asker.live & (answerer.dead | answerer.reclaimed);
         for dot in each(gone & self.members).chain(each(gone & self.lifetimes)) {
             if answerer.reclaimed & 1 << dot == 0 {
@@ -242,6 +233,6 @@ impl<'a> World<'a> {
         asker.kill(answerer.dead);
         asker.reclaim(answerer.reclaimed & !request.seen);
         asker.seen |= answerer.seen;
-        asker
+        (asker, has_refused && !self.has(Variant::RefusalIsFinal))
     }
 }

@@ -27,7 +27,9 @@ pub enum Step {
     ReclaimMembers(usize),
     /// Upkeep reclaims an expired lifetime that hides nothing.
     ReclaimLifetime(usize),
-    /// Upkeep deletes the lifetime of an emptied collection, or an expired one that has siblings.
+    /// Upkeep deletes the lifetimes that have lost against an expired one.
+    DeleteLosers(usize),
+    /// Upkeep deletes the lifetime of an emptied collection.
     DeleteLifetime(usize),
     /// The node asks the second node for a sync.
     Sync(usize, usize),
@@ -49,14 +51,8 @@ pub struct State {
     awaited: [Dots; 3],
     /// For each node, the peers that it is due to ask for a sync.
     offers: [[bool; 3]; 3],
-    /// For each node, the peers that it is not due to ask, although a sync would restore a dot.
-    unasked: [[bool; 3]; 3],
     /// For each node, the lifetimes that it has refused because they were reclaimed ahead.
     refused: [Dots; 3],
-    /// For each node, the members whose lifetime arrived first, and that it has not held since.
-    overtaken: [Dots; 3],
-    /// The members whose greatest lifetime a node has reclaimed, while it held a lesser one.
-    outlived: Dots,
     /// The lifetimes that upkeep has freed together with a greater one.
     pub beaten: Dots,
     pub excused: Excused,
@@ -113,7 +109,7 @@ impl State {
         if deadline <= self.now {
             let has_siblings = (live & world.lifetimes).count_ones() > 1;
             let is_deleted = has_siblings && !world.has(Variant::SiblingLifetimesReclaimed);
-            let step = if is_deleted { Step::DeleteLifetime } else { Step::ReclaimLifetime };
+            let step = if is_deleted { Step::DeleteLosers } else { Step::ReclaimLifetime };
             return Some(step(node));
         }
         let is_spare = live & world.members == 0
@@ -130,7 +126,8 @@ impl State {
         let is_confirmed = self.nodes[..limits.nodes].iter().all(has_confirmed)
             || world.has(Variant::ConfirmationNotAwaited);
         let is_offered = self.offers[node].contains(&true) && !world.has(Variant::OfferNotAwaited);
-        reclaimed != 0 && !is_own && (!is_confirmed || is_offered)
+        let may_wait = reclaimed != 0 || !world.has(Variant::OnlyReclaimersAwait);
+        may_wait && !is_own && (!is_confirmed || is_offered && reclaimed != 0)
     }
 
     /// Offers a sync to the peers of a node that has kept or restored a dot.
@@ -141,15 +138,18 @@ impl State {
         }
     }
 
+    fn ask_all(&mut self, node: usize, limits: &Limits) {
+        self.offers[node] = std::array::from_fn(|peer| peer != node && peer < limits.nodes);
+    }
+
     fn sync(&mut self, node: usize, other: usize, world: &World<'_>, limits: &Limits) {
         let request = self.nodes[node];
-        self.nodes[node] = world.sync(&request, &self.nodes[other]);
+        (self.nodes[node], self.offers[node][other]) = world.sync(&request, &self.nodes[other]);
         self.idle[node] &= self.nodes[node] == request;
-        self.offers[node][other] = false;
-        let again = world.sync(&self.nodes[node], &self.nodes[other]);
-        self.unasked[node][other] = again.live & self.nodes[node].reclaimed != 0;
-        self.excused[Excuse::SiblingKilled] |=
-            request.killed_reclaimed(&self.nodes[node], &self.nodes[other]);
+        let adopted = self.nodes[node].reclaimed & !request.seen & !request.reclaimed;
+        if adopted != 0 && !world.has(Variant::AdoptionIsFinal) {
+            self.ask_all(node, limits);
+        }
         if self.nodes[node].live & (request.reclaimed | self.nodes[other].reclaimed) != 0 {
             self.offer(node, limits);
         }
@@ -161,9 +161,9 @@ impl State {
             world.apply(&mut self.nodes[node], dot, false);
             self.refused[node] |= 1 << dot & world.lifetimes & before.reclaimed;
             let Write { kind, removes, .. } = world.writes[dot];
-            if kind == Kind::Reclaim && self.nodes[node].live & removes != 0 {
+            if kind == Kind::Reclaim && (self.nodes[node].live | !before.seen) & removes != 0 {
                 self.offer(node, limits);
-                self.offers[node] = std::array::from_fn(|peer| peer != node && peer < limits.nodes);
+                self.ask_all(node, limits);
             }
             // The offer of an origin that has restored the dots since travels behind its op.
             let restored = removes & self.nodes[origin].live & self.nodes[node].reclaimed;
@@ -192,10 +192,13 @@ impl State {
                 next.upkeep(node, Kind::Reclaim, world.remains(self.nodes[node].live), limits);
             }
             Step::ReclaimLifetime(node) => next.free_lifetimes(node, Kind::Reclaim, &world, limits),
-            Step::DeleteLifetime(node) => {
-                next.note_deleted(node, &world);
-                next.free_lifetimes(node, Kind::Delete, &world, limits);
+            Step::DeleteLosers(node) => {
+                let live = self.nodes[node].live;
+                let winner = world.winner(live).filter(|_| !world.has(Variant::WinnerDeleted));
+                let losers = select(live & world.lifetimes, |dot| Some(dot) != winner);
+                next.upkeep(node, Kind::Delete, losers, limits);
             }
+            Step::DeleteLifetime(node) => next.free_lifetimes(node, Kind::Delete, &world, limits),
             Step::Sync(node, other) => next.sync(node, other, &world, limits),
             Step::Op(node, origin) => next.take_op(node, origin, &world, limits),
         }
@@ -213,40 +216,22 @@ impl State {
     fn note_change(&mut self, node: usize, before: Dots, world: &World<'_>, limits: &Limits) {
         let Replica { seen, live, .. } = self.nodes[node];
         self.refused[node] &= !live;
-        self.outlived |= world.outlived(&self.nodes[node]);
         if before & world.lifetimes & !live != 0 {
             self.excused[Excuse::SiblingHidden] |=
                 world.buried(before) & world.shown(before & live);
         }
         for gained in self.witnesses.iter().filter(|it| live & !before & 1 << it.dot != 0) {
-            self.awaited[node] = seen;
-            self.overtaken[node] |= gained.shown & !seen;
+            // The report of its writer counts only once this node has all that it names (rule 6).
+            self.awaited[node] |= seen | gained.shown;
         }
-        self.overtaken[node] &= !live;
         if live & world.lifetimes == 0 {
             self.awaited[node] = 0;
-            self.overtaken[node] = 0;
         }
         // Dropping confirmed writes and needless offers keeps the number of states small.
         let nodes = &self.nodes[..limits.nodes];
         self.awaited[node] &= nodes.iter().fold(0, |lacking, peer| lacking | !peer.seen);
         for (peer, theirs) in nodes.iter().enumerate() {
-            let has_more = theirs.live & !live != 0;
-            self.offers[node][peer] &= has_more;
-            self.unasked[node][peer] &= has_more;
-        }
-    }
-
-    /// Notes the members that are at stake because the node is about to delete its lifetimes.
-    fn note_deleted(&mut self, node: usize, world: &World<'_>) {
-        let Replica { seen, live, reclaimed, .. } = self.nodes[node];
-        for peer in (0..self.nodes.len()).filter(|peer| self.unasked[node][*peer]) {
-            self.excused[Excuse::SyncNotDue] |= reclaimed & self.nodes[peer].live & world.members;
-        }
-        self.excused[Excuse::MembersInTransit] |= self.overtaken[node];
-        let deadline = world.winner(live).map_or(NEVER, |dot| world.lifetime(dot).deadline);
-        if deadline <= self.now {
-            self.excused[Excuse::SiblingsDeleted] |= world.before(deadline, !seen);
+            self.offers[node][peer] &= theirs.live & !live != 0;
         }
     }
 
@@ -294,11 +279,13 @@ impl State {
 
     fn write_lifetime(&mut self, node: usize, deadline: u8, world: &World<'_>, limits: &Limits) {
         let Replica { seen, live, reclaimed, .. } = self.nodes[node];
+        let counts = world.winner(live).filter(|_| limits.allows(Excuse::LoserOutlives));
+        let outranks = |dot| counts.is_some_and(|it| world.lifetime(dot) > world.lifetime(it));
+        let outlived = select(reclaimed & world.lifetimes, outranks);
         let refused = if limits.allows(Excuse::LifetimeRefused) { self.refused[node] } else { 0 };
-        let known = seen & world.lifetimes & !refused;
+        let known = seen & world.lifetimes & !refused & !outlived;
         let witness = Witness::new(self.writes.len(), known, world.shown(live));
         Rc::make_mut(&mut self.witnesses).push(witness);
-        self.excused[Excuse::LoserOutlives] |= self.outlived & (live | reclaimed);
         let lifetime = next_lifetime(world, live, deadline);
         self.write(node, Kind::Lifetime(lifetime), live & world.lifetimes, limits);
     }

@@ -59,13 +59,13 @@ impl World {
     /// resets the sum of another process, or its key is older than the end of a process.
     fn may_await(&self, process: usize, record: &[u8], value: Option<&[u8]>) -> bool {
         let subject = Subject::of(record);
-        if matches!(subject.aspect, Aspect::Increments(..))
-            && value.is_some_and(|it| subject.is_removal(it))
-        {
-            let me = self.procs[process].incarnation.0;
-            return !record
-                .windows(8)
-                .any(|it| it == me.to_be_bytes() || it == (!me).to_be_bytes());
+        let me = self.procs[process].incarnation.0;
+        let is_own =
+            record.windows(8).any(|it| it == me.to_be_bytes() || it == (!me).to_be_bytes());
+        let is_reset = matches!(subject.aspect, Aspect::Increments(..))
+            && value.is_some_and(|it| subject.is_removal(it));
+        if is_reset && !is_own {
+            return true;
         }
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
         // A node takes some rounds to notice an absence.

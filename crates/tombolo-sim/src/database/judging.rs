@@ -114,11 +114,23 @@ impl World {
         let expected = work.commands.iter().map(|command| model.run(time, command)).collect();
         let (freed, evictions): (Vec<_>, Vec<_>) =
             packets.into_iter().partition(|dots| self.frees_only(&before, &model, dots));
-        self.note_freed(&freed.concat());
-        self.note_freed_early(process, &freed.concat());
-        let mut evictions = evictions.concat();
+        let [mut freed, mut evictions] = [freed, evictions].map(|packets| packets.concat());
         // One step may free the leftovers of a key that was just evicted, and older ones.
-        evictions.retain(|dot| !self.frees_only(&before, &model, &[*dot]));
+        freed.extend(evictions.iter().filter(|dot| self.frees_only(&before, &model, &[**dot])));
+        self.note_freed(&freed);
+        self.note_freed_early(process, &freed);
+        // The lifetime of a key that is shown may only go together with that key.
+        let is_of_shown = |dot: &Dot| {
+            let record = &self.op(*dot).key;
+            Subject::of(record).aspect == Aspect::Lifetime
+                && before
+                    .shown
+                    .content
+                    .keys
+                    .get(&self.clients.workload.key_in(record))
+                    .is_some_and(|item| item.at(before.now).is_some())
+        };
+        evictions.retain(|dot| !freed.contains(dot) || is_of_shown(dot));
         let mut checked = self.judge_evictions(process, work, &before, &model, &evictions);
         checked = checked.and_then(|()| match ending {
             Ending::Executed { answer, .. } => {

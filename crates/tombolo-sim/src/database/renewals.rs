@@ -3,6 +3,7 @@
 use super::judging::Before;
 use crate::clients::Renewal;
 use crate::oracle::{Cause, Op};
+use crate::process::Process;
 use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
@@ -59,17 +60,18 @@ impl World {
     }
 
     /// Returns the keys of which a process lacks a member that another may have kept alive. At the
-    /// end that is no excuse, unless a process has ended that may have had the only copy.
+    /// end that is no excuse, unless a process has ended with a copy.
     pub(super) fn unrestored(&self, process: usize) -> BTreeSet<String> {
-        let is_final = self.clients.has_settled && self.procs.iter().all(|it| it.alive);
+        let is_live = |it: &Process, dot| it.look(self.database(), |t| t.origins().is_live(dot));
         let me = &self.procs[process];
         let lacks = |dot: &Dot| {
-            let is_live = me.look(self.database(), |t| t.origins().is_live(*dot)) == Some(true);
             let mut replacers = self.oracle.logs[&self.database()].replacers(*dot).iter();
-            !is_live && !replacers.any(|by| me.has(self.database(), *by))
+            let mut ended = self.procs.iter().filter(|it| !it.alive);
+            is_live(me, *dot) != Some(true)
+                && !replacers.any(|by| me.has(self.database(), *by))
+                && (!self.clients.has_settled || ended.any(|it| is_live(it, *dot) == Some(true)))
         };
-        let keys =
-            self.clients.contested.iter().filter(|(_, dots)| !is_final && dots.iter().any(lacks));
+        let keys = self.clients.contested.iter().filter(|(_, dots)| dots.iter().any(lacks));
         keys.map(|(key, _)| key.clone()).collect()
     }
 

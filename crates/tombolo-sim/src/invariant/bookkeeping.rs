@@ -8,7 +8,7 @@
 use super::{Checked, View};
 use crate::tables::SimTable;
 use std::collections::BTreeMap;
-use tombolo_core::{DotSet, Entry, Incarnation, fingerprint_of};
+use tombolo_core::{Dot, DotSet, Entry, Incarnation, fingerprint_of};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let found = view.process.look(view.table, |table| compare(view, table));
@@ -69,7 +69,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
     if !live.is_empty() {
         return Some(format!("live dots of unknown origins: {live:?}"));
     }
-    let ahead = table.origins().removed_ahead();
+    let ahead: Vec<Dot> = Dot::each(&table.origins().removed_ahead()).collect();
     if let Some(dot) = ahead.iter().find(|dot| dot.seq <= table.seen_of(dot.origin)) {
         return Some(format!("{dot:?} is covered and still removed ahead"));
     }

@@ -38,11 +38,13 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
 pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool {
     let deletes_count =
         !view.log.is_always_lww() || world.config.forgetting || is_finishing(world, view);
-    let is_delete = |by: &Op| by.value.is_none() || world.oracle.may_be_over(by.expires);
+    let is_delete = |by: &Op| {
+        by.value.is_none() || world.oracle.may_be_over(by.expires) || view.log.was_reclaimed(by.dot)
+    };
     let mut checked: BTreeSet<Dot> = BTreeSet::new();
     let mut open = vec![op];
     while let Some(op) = open.pop() {
-        if view.log.is_cleared(op) || view.log.was_reclaimed(op.dot) {
+        if view.log.is_cleared(op) || is_reclaimed(view, op.dot) {
             return true;
         }
         for by in beaters(view, op) {
@@ -58,6 +60,12 @@ pub(super) fn is_accounted_for(world: &World, view: &View<'_>, op: &Op) -> bool 
         }
     }
     false
+}
+
+/// Tests if some node has reclaimed `dot`, and this process has that op or lists the dot.
+pub(super) fn is_reclaimed(view: &View<'_>, dot: Dot) -> bool {
+    let is_listed = || view.process.look(view.table, |t| t.reclaimed().contains(dot)) == Some(true);
+    view.log.reclaimers(dot).iter().any(|by| view.has(*by) || is_listed())
 }
 
 /// Returns the events that replace `op`: writes that saw it, and by rule 7 every newer event.

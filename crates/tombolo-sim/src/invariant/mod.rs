@@ -25,6 +25,7 @@ mod paused;
 mod removed_ahead;
 mod resolved;
 mod rest;
+pub(crate) mod room;
 mod same_view;
 mod stores;
 mod survival;

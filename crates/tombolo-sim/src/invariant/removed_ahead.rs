@@ -6,16 +6,16 @@
 //! came by a sync.
 
 use super::{Checked, View};
-use tombolo_core::Dot;
+use tombolo_core::Dots;
 
 pub(super) fn check(view: &View<'_>) -> Checked {
-    let mut ahead: Option<Vec<Dot>> = None;
+    let mut ahead: Option<Dots> = None;
     for (dot, replacers) in view.log.replaced_beyond(&view.seen) {
         let Some(by) = replacers.iter().find(|by| view.has(**by)) else { continue };
         // Read the removed-ahead set lazily: few processes have dots that were replaced beyond
         // `seen`.
         let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
-        if !ahead.get_or_insert_with(|| removed().unwrap_or_default()).contains(&dot) {
+        if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");
             return Err(view.violation("removed ahead", text));
         }

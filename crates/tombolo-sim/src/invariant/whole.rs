@@ -69,7 +69,7 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
     op.value.is_some()
         && !view.is_live(op.dot)
         && !view.log.is_cleared(op)
-        && !view.log.was_reclaimed(op.dot)
+        && !loss::is_reclaimed(view, op.dot)
         && !world.oracle.may_be_over(op.expires)
         && !loss::is_banished(world, view, op)
 }
@@ -84,8 +84,17 @@ fn followed<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = Dot> + '
 }
 
 /// Checks a process at the moment it goes on without the writes `missing`.
-pub(crate) fn check_lost(world: &World, process: usize, missing: &VersionVector) -> Checked {
+pub(crate) fn check_lost(
+    world: &World,
+    process: usize,
+    table: TableId,
+    missing: &VersionVector,
+) -> Checked {
     let peers = world.network.peers(process).into_iter().map(|peer| &world.procs[peer]);
+    // Nothing comes from a peer that is held apart for lack of memory (rule 19).
+    let me = &world.procs[process];
+    let peers =
+        peers.filter(|peer| !(me.was_short && me.node.is_apart_from(table, peer.incarnation)));
     // The link to a process that has ended may still seem to be up.
     let mut origins = peers.filter(|peer| peer.alive && !world.is_superseded(peer.incarnation));
     let Some(origin) = origins.find(|peer| missing.reach(peer.incarnation) > 0) else {

@@ -29,7 +29,8 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
     if ["database", "streams"].contains(&words[0]) {
         world.config.database = true;
         world.config.streams = words[0] == "streams";
-        world.config.tables[0] = Declaration::database(declaration(&words[1..]).consistency);
+        let Declaration { consistency, evict, .. } = declaration(&words[1..]);
+        world.config.tables[0] = Declaration { evict, ..Declaration::database(consistency) };
         return Ok(());
     }
     if words[0] == "calm" {

@@ -57,6 +57,7 @@
 //! | `tombstones N COUNT` | tests the number of tombstones on N |
 //! | `records N COUNT` | tests the number of records with a value on N |
 //! | `alarms N COUNT`, `ledger N COUNT` | tests the number of undecided keys, or ledger entries |
+//! | `gave-up N BUDGET` | tests the first budget that N has exceeded; `-` means none |
 //! | `hidden N COUNT` | tests the number of hidden records on N |
 //! | `outcomes KEY COUNT` | tests the number of outcomes that were ever written to a key |
 //! | `held A B`, `joined A B` | tests that A holds its table apart from that of B, or does not |

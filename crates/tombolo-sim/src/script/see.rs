@@ -5,16 +5,17 @@ use crate::judge::shown;
 use crate::tables::SimTable;
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{TableId, TableView};
+use tombolo_core::{Budget, TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 25] = [
+pub(super) const WORDS: [&str; 26] = [
     "expect",
     "siblings",
     "tombstones",
     "records",
     "alarms",
     "ledger",
+    "gave-up",
     "hidden",
     "outcomes",
     "held",
@@ -87,6 +88,11 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "records" => of_table(world, process, |t| t.len()).to_string(),
         "alarms" => of_table(world, process, |t| t.alarms()).to_string(),
         "ledger" => of_table(world, process, |t| t.ledger().len()).to_string(),
+        "gave-up" => {
+            let overruns = of_table(world, process, |t| t.overruns());
+            let exceeded = Budget::ALL.into_iter().find(|budget| overruns.of(*budget) > 0);
+            exceeded.map_or("-", Budget::name).to_string()
+        }
         "hidden" => of_table(world, process, |t| t.hidden()).to_string(),
         _ => {
             let acked = of_table(world, process, |t| t.acked_by_all() >= t.last_written());

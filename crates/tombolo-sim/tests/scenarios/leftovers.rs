@@ -38,7 +38,7 @@ fn a_renewal_brings_back_what_the_other_side_has_freed() {
         "send 0 SADD k0 a ; PEXPIREAT k0 +200 ; SADD k1 a ; PEXPIREAT k1 +300",
         "send 1 PERSIST k0 ; PERSIST k1
          wait 400
-         records 0 0",
+         records 0 0 \n gave-up 0 -",
         "read 0 SMEMBERS k0 = a
          read 1 SMEMBERS k1 = a",
     );
@@ -60,6 +60,59 @@ fn a_delete_wins_over_a_renewal_of_members_that_were_reclaimed_elsewhere() {
          read 0 SMEMBERS k0 = a
          whole
          read 0 EXISTS k0 = 0",
+    );
+}
+
+/// Plays `story` on three nodes with an eventual database.
+fn among_three(story: &str) {
+    let start = "database consistency=eventual \n leftovers 0
+                 start all \n wait 60 \n link all \n wait 60";
+    scenario(3, &format!("{start} \n {story}"));
+}
+
+#[test]
+fn a_lifetime_that_overtakes_its_members_stays() {
+    among_three(
+        "send 0 SADD k1 a ; PEXPIREAT k1 +5 \n wait 200    # makes node 0 the leader
+         hold 2 0 ops 150
+         send 2 SADD k0 a \n rest
+         send 1 PEXPIREAT k0 +900 \n wait 100
+         short 0 \n send 0 SADD k1 a
+         whole \n wait 1000
+         read 0 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn an_idle_node_leaves_the_winner_of_expired_lifetimes_to_the_others() {
+    among_three(
+        "send 0 SADD k0 a \n wait 60
+         send 0 PEXPIREAT k0 +300 \n send 1 PEXPIREAT k0 +301 \n rest
+         cut 2 0 \n cut 2 1
+         send 0 SADD k0 b \n rest
+         unlink 2 0 \n unlink 2 1 \n down 2 0 \n down 2 1 \n down 0 2 \n down 1 2
+         wait 600
+         short 2 \n send 2 SADD k1 a \n send 2 SADD k1 b \n send 2 SADD k1 c \n records 2 3
+         whole
+         read 0 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn a_sync_spares_a_sibling_that_its_answerer_has_only_reclaimed() {
+    across_a_split(
+        0,
+        "send 0 SADD k0 a ; PEXPIREAT k0 +200",
+        "send 1 PERSIST k0
+         wait 400 \n records 0 0
+         send 0 SADD k0 a
+         heal 0 1 \n link 0 1
+         deliver 0 1 messages 99 \n deliver 1 0 messages 99 \n deliver 0 1 messages 99
+         deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 99
+         finish 1 \n finish 1 \n finish 1 \n finish 1 \n finish 1
+         cut 0 1 \n unlink 0 1
+         send 0 SREM k0 a",
+        "read 0 SMEMBERS k0 = a",
     );
 }
 
@@ -93,9 +146,9 @@ fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
         100_000,
         "send 0 SADD k0 0 ; PEXPIREAT k0 +200",
         "send 0 SADD k0 a b c d e f g h i j k l m n o p q r s t u v w x y z
-         wait 300 \n records 0 27
+         wait 300 \n records 0 27 \n gave-up 0 -
          short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 23",
+         records 0 23 \n gave-up 0 leftovers",
         "",
     );
 }
@@ -142,6 +195,7 @@ fn tombstones_beyond_their_memory_do_not_wait_for_a_member_that_is_away() {
          wait 300
          tombstones 0 1
          tombstones 1 1
+         gave-up 0 tombstones
          whole
          expect 2 a -
          expect 2 b -",
@@ -159,6 +213,7 @@ fn a_clear_marker_beyond_the_budget_stays_until_its_members_have_arrived() {
          send 1 DEL k0
          wait 50
          read 2 EXISTS k0 = 0
+         gave-up 1 markers
          whole"
     );
     scenario(3, &story);

@@ -59,3 +59,43 @@ fn a_policy_that_finds_nothing_to_evict_keeps_the_sides_apart() {
         "records 0 2 \n records 1 2",
     );
 }
+
+/// Heals a cache whose responses stall after `frames` frames in both directions.
+fn amid_the_merge_of_a_cache(during: &str, frames: usize, then: &str) {
+    let script = format!(
+        "database consistency=ordered evict=allkeys-lru
+         start all \n wait 60 \n link all \n wait 60
+         limit 0 2300 \n limit 1 2300
+         cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         {during}
+         heal 0 1 \n link 0 1 \n come 0 1 asked \n come 1 0 asked
+         deliver 0 1 messages 99 \n deliver 1 0 messages 99
+         answer 0 1 {frames} \n answer 1 0 {frames}
+         deliver 0 1 messages 99 \n deliver 1 0 messages 99 \n tick 0 \n tick 1
+         {then}
+         wait 400 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n joined 0 1 \n led \n whole"
+    );
+    scenario(2, &script.replace('$', &"v".repeat(1_000)));
+}
+
+#[test]
+fn both_sides_of_a_full_cache_keep_their_leaders_while_they_merge() {
+    let during = "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $";
+    amid_the_merge_of_a_cache(during, 4, "leads 0 \n leads 1");
+}
+
+#[test]
+fn a_side_without_writes_executes_nothing_until_it_has_merged_and_stops_nobody() {
+    let then = "finish 1 \n finish 1 \n finish 1 \n finish 1 \n leads 1 \n fails leads 0";
+    amid_the_merge_of_a_cache("send 1 SET k2 $ ; SET k3 $", 4, then);
+}
+
+#[test]
+fn concurrent_values_of_one_key_need_room_side_by_side() {
+    across_a_split(
+        "",
+        "",
+        "send 0 SET k0 $ ; SET k1 $ \n send 1 SET k0 $ ; SET k1 $",
+        "held 0 1 \n limit 0 5000 \n limit 1 5000 \n wait 200 \n joined 0 1",
+    );
+}

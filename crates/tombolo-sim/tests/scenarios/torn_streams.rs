@@ -58,3 +58,16 @@ fn a_writer_that_is_catching_up_keeps_the_gaps_in_its_own_run() {
 fn a_delivery_counts_although_its_record_was_lost_with_its_leader() {
     wherever_the_sync_breaks(&format!("send 1 {ADD} ; {READ}"), [0, 1], "crash 1 \n restart 1");
 }
+
+#[test]
+fn a_group_that_skips_more_than_it_searches_for_gaps_raises_an_alarm() {
+    let add = (2..300).map(|id| format!("XADD k0 {id}-1 v a")).collect::<Vec<_>>().join(" ; ");
+    on_two_nodes(&format!(
+        "{SPLIT} \n send 0 {add}
+         heal 0 1 \n link 0 1 \n come 1 0 asked
+         deliver 1 0 messages 99 \n answer 0 1 999 \n deliver 0 1 messages 290
+         {SPLIT} \n gave-up 1 -
+         send 1 XGROUP CREATE k0 h $ \n gave-up 1 gaps
+         send 1 XGROUP DESTROY k0 h"
+    ));
+}

@@ -366,6 +366,7 @@ fn sync_chunk() {
         sync(SyncBody::Chunk(Chunk {
             seen_since,
             ahead: [(OTHER, 9)].into_iter().collect(),
+            reclaimed: Dots::new(),
             keys: vec![key],
             requests: vec![remembered()],
         })),
@@ -381,7 +382,7 @@ fn sync_chunk() {
 #[test]
 fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
-    let removed_ahead = vec![Dot { origin: OTHER, seq: 400 }];
+    let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
         sync(SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed: Dots::new() })),
         "41000000 05 a100000000000000 02 04 \

@@ -240,10 +240,11 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     let key = (bytes(), vec(dot(), 0..4), vec(entry(), 0..4));
     let key =
         key.prop_map(|(key, others, entries)| ChunkKey { key: Box::from(key), others, entries });
-    let parts = (vector(), vector(), vec(key, 1..6), vec(remembered(), 0..3));
-    parts.prop_map(|(seen_since, ahead, keys, requests)| Chunk {
+    let parts = (vector(), vector(), dots(), vec(key, 1..6), vec(remembered(), 0..3));
+    parts.prop_map(|(seen_since, ahead, reclaimed, keys, requests)| Chunk {
         seen_since,
         ahead,
+        reclaimed,
         keys,
         requests,
     })
@@ -306,7 +307,11 @@ fn begin() -> impl Strategy<Value = Begin> {
 fn sync_body() -> impl Strategy<Value = SyncBody> {
     let live = (incarnation(), dot_set()).prop_map(|(origin, live)| LiveSet { origin, live });
     let done =
-        (vec(live, 0..4), vec(dot(), 0..8), dots()).prop_map(|(live, removed_ahead, reclaimed)| {
+        (vec(live, 0..4), vec(dot(), 0..8), dots()).prop_map(|(live, removed, reclaimed)| {
+            let mut removed_ahead = Dots::new();
+            for dot in removed {
+                removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
+            }
             SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed })
         });
     prop_oneof![

@@ -79,6 +79,7 @@ impl Engine {
             declaration: (*table.declaration()).clone(),
             writable: table.is_writable(),
             missing: Vec::new(),
+            strangers: Vec::new(),
             mismatches: Vec::new(),
             held: Vec::new(),
             epoch: table.epochs().current(),

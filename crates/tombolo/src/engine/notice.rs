@@ -59,7 +59,7 @@ impl Engine {
             Notice::Synced { table, peer, report } => self.synced(table, peer, report),
             Notice::Up { node } => self.node_up(node),
             Notice::Down { node, cause } => self.node_down(machine, node, cause),
-            Notice::Forgotten { node } => self.forgotten(&node.name),
+            Notice::Forgotten { node, has_left } => self.forgotten(&node.name, has_left),
             Notice::Altered { table, declaration } => {
                 let table = self.tables.name_of(table);
                 tracing::info!(table, %declaration, "the table was altered");
@@ -131,8 +131,14 @@ impl Engine {
     }
 
     /// Logs that a member is forgotten, and drops what is known of its last link and its syncs.
-    fn forgotten(&self, node: &str) {
-        tracing::info!(node, "the node is forgotten");
+    fn forgotten(&self, node: &str, has_left: bool) {
+        if has_left {
+            tracing::info!(node, "the node is forgotten");
+        } else {
+            let text = "the node was down, and is forgotten: the tables give up what they have kept \
+                        for it. If it was written to and returns, deleted keys may return with it";
+            tracing::warn!(node, "{text}");
+        }
         self.membership.downs().forget(node);
         self.membership.set_profile(node, None);
         self.tables.forget_syncs(node);

@@ -17,7 +17,7 @@ use crate::model::memory::remark;
 use crate::snapshot::Keeper;
 use crate::table::conflict::ledger_status;
 use members::Summary;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
@@ -243,6 +243,7 @@ fn table(
         format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
     });
     let syncs = engine.tables().syncs(view.id);
+    let missing: BTreeSet<_> = view.missing.iter().chain(&view.strangers).collect();
     let held = view.held.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
@@ -266,9 +267,9 @@ fn table(
                 .filter_map(|(origin, seq)| Some((names.0.get(&origin)?.clone(), seq)))
                 .collect(),
             writable: view.writable,
-            complete: view.writable && view.missing.is_empty(),
+            complete: view.writable && missing.is_empty(),
             catching_up: table.is_catching_up(),
-            missing: view.missing.iter().map(|peer| names.name(*peer)).collect(),
+            missing: missing.iter().map(|peer| names.name(**peer)).collect(),
             unacknowledged: written - table.acked_by_all().min(written),
             writes: written,
             conflict,

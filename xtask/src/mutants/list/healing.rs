@@ -1,4 +1,4 @@
-//! Mutants of rules 18 and 19: expired collections, and the room for a sync.
+//! Mutants of a heal: expired collections, the room for a sync, and the leaders meanwhile.
 
 use super::Mutant;
 
@@ -32,6 +32,48 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "false",
     },
     Mutant {
+        name: "data: a lifetime does not wait for its members",
+        seeds: 0,
+        file: "upkeep.rs",
+        right: "!self.covers(&self.final_lifetimes, record)",
+        wrong: "false",
+    },
+    Mutant {
+        name: "18: the winner of expired lifetimes goes with the losers",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "|| winner == Some(entry.dot)",
+        wrong: "",
+    },
+    Mutant {
+        name: "18: a chunk kills a reclaimed sibling",
+        seeds: 0,
+        file: "sync/join.rs",
+        right: "!dot.is_in(&self.reclaimed)",
+        wrong: "true",
+    },
+    Mutant {
+        name: "18: a member that is reclaimed during a walk is dead",
+        seeds: 5000,
+        file: "sync/response.rs",
+        right: "since.filter(|dots| !dots.is_empty())",
+        wrong: "since.filter(|_| false)",
+    },
+    Mutant {
+        name: "12: the leaders of a full cache wait for the merge",
+        seeds: 0,
+        file: "node/strangers.rs",
+        right: "table.is_surveying(peer)",
+        wrong: "false",
+    },
+    Mutant {
+        name: "12: a cache executes before it has merged",
+        seeds: 0,
+        file: "node/leadership.rs",
+        right: "!self.leads() || strangers",
+        wrong: "true || strangers",
+    },
+    Mutant {
         name: "19: a join takes any memory",
         seeds: 0,
         file: "node/replication/room.rs",
@@ -44,6 +86,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "sync/survey.rs",
         right: "self.bytes -= dead.bytes as i64;",
         wrong: "",
+    },
+    Mutant {
+        name: "19: a concurrent value takes no room",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "seen.covers(entry.dot) || replica.remembers_deletes()",
+        wrong: "true",
     },
     Mutant {
         name: "19: a hold outlasts the shortage",

@@ -136,7 +136,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 700,
         file: "sync/response.rs",
         right: "removed_ahead: replica.origins().removed_ahead(),",
-        wrong: "removed_ahead: Vec::new(),",
+        wrong: "removed_ahead: Dots::new(),",
     },
     Mutant {
         name: "4d: seen moves before the removals",

@@ -297,7 +297,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 0,
         file: "table/snapshot.rs",
         right: "self.on_done(RECORD, session, end, now);",
-        wrong: "self.on_done(RECORD, session, SyncEnd { removed_ahead: Vec::new(), ..end }, now);",
+        wrong: "self.on_done(RECORD, session, SyncEnd { removed_ahead: [].into(), ..end }, now);",
     },
     Mutant {
         name: "14: a new peer is not told which tables were dropped",

@@ -139,6 +139,7 @@ impl<T: Tables> Node<T> {
             declaration: known.declaration.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(|peer| !state.is_synced_with(*peer)).collect(),
+            strangers: self.leaders.strangers(id).collect(),
             mismatches: known
                 .mismatches
                 .iter()

@@ -51,9 +51,10 @@ impl Replication {
         cx.effects.override_writes(table, exclusive);
         catching_up::release_ops(cx, table);
         if let Some(Admission::Evicting(table)) = admission
-            && memory.is_some_and(|memory| memory.used >= memory.limit)
+            && memory.is_some_and(|memory| memory.used >= memory.limit - memory.limit / 8)
         {
-            // Twice as much as has come, so that the memory falls below the limit again.
+            // Twice as much as has come, so that the memory falls again. The last eighth is left
+            // for the gaps that eviction tears into the heap.
             let bytes = 2 * chunk.keys.iter().map(ChunkKey::size).sum::<usize>();
             cx.effects.push(Effect::Evict { table, bytes });
         }

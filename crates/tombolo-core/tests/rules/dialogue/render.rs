@@ -194,7 +194,7 @@ impl Names {
                     format!("[{}: {live}]", self.node(set.origin))
                 };
                 let live = list(live.iter().map(set));
-                let removed = self.dots(removed_ahead);
+                let removed = self.dots(&Vec::from_iter(Dot::each(removed_ahead)));
                 format!("done, live where we differ {live}, removed ahead {removed}")
             }
         }
@@ -273,7 +273,7 @@ impl Names {
                 format!("knows that {} has left", label(node))
             }
             Notice::Down { node, .. } => format!("hears {} no more", label(node)),
-            Notice::Forgotten { node } => format!("forgets {}", label(node)),
+            Notice::Forgotten { node, .. } => format!("forgets {}", label(node)),
             Notice::Dropped { table } => format!("has dropped {table}"),
             Notice::Altered { table, declaration } => {
                 format!("knows that {} is altered: {declaration}", self.table(*table))
@@ -317,7 +317,7 @@ impl Names {
             let (seen, removed) =
                 process.with(id, |table| (table.seen(), table.origins().removed_ahead()));
             let seen = self.vector(&seen);
-            let removed = self.dots(&removed);
+            let removed = self.dots(&Vec::from_iter(Dot::each(&removed)));
             let name = self.table(id);
             lines.push(format!("{name}: {open}, seen {seen}, removed ahead {removed}"));
             let mut all: Vec<(Vec<u8>, Entry)> = Vec::new();

@@ -1,0 +1,46 @@
+//! Rule 19: a chunk of a sync takes no node more than a tenth beyond its memory limit.
+//!
+//! The first filling of an empty table is exempt. So is a step in which earlier pieces or ops may
+//! end their wait: they had their memory already, which the simulator does not count.
+
+use crate::violation::{Checked, Violation};
+use crate::world::World;
+use tombolo_core::Tables;
+
+/// The state of a process before a frame arrives.
+pub(crate) struct Room {
+    used: u64,
+    received: u64,
+}
+
+/// Returns `None` if the frame is not to be judged.
+pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
+    let me = &world.procs[process];
+    let used = me.node.tables().memory().filter(|_| world.config.one_step_bytes == 0)?.used;
+    let is_judged = |id| me.look(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
+    let all = me.node.tables().ids().into_iter().all(|id| is_judged(id) == Some(true));
+    all.then(|| Room { used, received: received(world, process) })
+}
+
+pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Checked {
+    let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
+        return Ok(());
+    };
+    let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128);
+    if now.used <= allowed || received(world, process) <= before.received {
+        return Ok(());
+    }
+    let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
+    Err(Violation {
+        invariant: "a sync keeps to the memory",
+        slots: vec![world.procs[process].slot],
+        text,
+    })
+}
+
+/// Returns the number of entries that the open syncs of a process have brought.
+fn received(world: &World, process: usize) -> u64 {
+    let me = &world.procs[process];
+    let of_table = |id| me.look(id, |t| t.progress().map(|(_, it)| it.received).sum::<u64>());
+    me.node.tables().ids().into_iter().filter_map(of_table).sum()
+}
