@@ -225,6 +225,7 @@ impl Cluster {
             "tombolo serve --name {} --insecure --listen {links} --resp {resp} --http {http}",
             node.name()
         );
+        line += &format!(" --forget-after {:?}", self.plan.forget_after);
         if members.len() > 1 {
             let all: Vec<_> = members.iter().map(|it| it.machine.port(LINKS).to_string()).collect();
             line += &format!(" --join {}", all.join(","));

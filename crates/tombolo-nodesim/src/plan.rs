@@ -44,6 +44,8 @@ pub struct Plan {
     pub zones: Option<[&'static str; 3]>,
     /// True if the cluster begins at the protocol level of the release before.
     pub is_old: bool,
+    /// The time after which a member that is down is forgotten.
+    pub forget_after: Duration,
     /// Length of a step. No packet is faster.
     pub tick: Duration,
     /// Longest time that a packet takes.
@@ -74,7 +76,7 @@ impl Plan {
         actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
         let is_old = percent(12) || actions.contains(&&Action::FinishUpgrade);
         actions.extend(is_old.then_some(&Action::FinishUpgrade));
-        Plan {
+        let mut plan = Plan {
             nodes,
             disks: if percent(15) { nodes.min(3) } else { nodes },
             expects: percent(50),
@@ -86,11 +88,18 @@ impl Plan {
             prefers_merging,
             zones: ZONES.get(chance::within(0..7) as usize).copied(),
             is_old,
+            forget_after: Duration::from_secs(3_600),
             tick: Duration::from_millis(one_of([1, 2, 5, 5, 10, 10, 10, 10, 10, 10])),
             delay: Duration::from_millis(one_of([1, 1, 10, 40])),
             flush: Duration::from_millis(one_of([0, 0, 0, 30])),
             lasts: Duration::from_secs(one_of([30, 60, 60, 150])),
             actions: actions.into_iter().copied().collect(),
+        };
+        // The other scenes have no promises about a member that is forgotten, and runs.
+        if nodes > 1 && !is_about_tables && percent(12) {
+            plan.actions = vec![Action::IdleAbsence];
+            plan.forget_after = Duration::from_secs(one_of([20, 20, 3_600]));
         }
+        plan
     }
 }

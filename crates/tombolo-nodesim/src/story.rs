@@ -20,7 +20,7 @@ const WARNINGS: usize = 12;
 const ROUTINE: [&str; 2] = ["--insecure: whoever", "pass unencrypted"];
 
 /// Parts of log lines that show rare events.
-const SIGNS: [(&str, Sight); 10] = [
+const SIGNS: [(&str, Sight); 11] = [
     ("the voters of the strict tables change", Sight::VotersChanged),
     ("installing the leader's snapshot", Sight::SnapshotInstalled),
     ("has a torn end", Sight::TornEnd),
@@ -31,6 +31,7 @@ const SIGNS: [(&str, Sight); 10] = [
     ("can be used again", Sight::DiskTakenUp),
     ("an operator has removed this node", Sight::NodeRemoved),
     ("gives way to the strict table", Sight::Shadowed),
+    ("was down, and is forgotten", Sight::NodeForgotten),
 ];
 
 #[derive(Default)]

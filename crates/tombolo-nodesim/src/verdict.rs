@@ -27,6 +27,7 @@ pub enum Promise {
     Messages,
     NothingLost,
     DeletesStay,
+    IdleNode,
     TablesStay,
     Convergence,
     BoundedTime,
@@ -55,6 +56,7 @@ impl Promise {
             Promise::JobsOnce => "each job goes to one worker",
             Promise::NothingLost => "an acknowledged write stays",
             Promise::DeletesStay => "an acknowledged delete stays",
+            Promise::IdleNode => "a node that no client wrote to changes nothing",
             Promise::TablesStay => {
                 "an acknowledged create, alter or drop stays, and a refused one is void"
             }
@@ -90,6 +92,7 @@ listed! {
         Freeze,
         FreezeFollower,
         Failovers,
+        IdleAbsence,
         SlowDisk,
         FailingDisk,
         FullDisk,
@@ -141,6 +144,8 @@ listed! {
         Shadowed,
         NodeRemoved,
         NameReused,
+        AbsenceJudged,
+        NodeForgotten,
     }
 }
 

@@ -1,5 +1,6 @@
 //! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
 
+mod absence;
 mod faults;
 mod health;
 mod lifecycle;
@@ -133,6 +134,7 @@ impl Director {
             Action::MoveCluster => self.move_cluster().await,
             Action::Failovers => self.fail_over().await,
             Action::FreezeFollower => self.freeze_follower().await,
+            Action::IdleAbsence => self.idle_absence().await,
             Action::ClocksReturn => self.turn_clocks_and_back().await,
             Action::LoseDisk => self.lose_disk().await,
             Action::FlipBit => self.flip_bit().await,

@@ -8,6 +8,7 @@ use crate::cluster::Node;
 use crate::story::fail;
 use crate::verdict::{Action, Promise};
 use crate::work::lock::check_absolute_expiry;
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
@@ -19,12 +20,16 @@ const WAYS: u32 = 8;
 
 impl Director {
     /// Ends all faults, and waits until writers wait for all nodes.
-    async fn calm_down(&mut self) {
+    pub(super) async fn calm_down(&mut self) {
         self.mend_all().await;
         sleep(self.cluster.whole_since().unwrap_or_default().saturating_sub(now())).await;
     }
 
-    async fn client_of(&self, node: &'static Node, database: u8) -> Outcome<Client> {
+    pub(super) async fn client_of(
+        &self,
+        node: &'static Node,
+        database: impl Display,
+    ) -> Outcome<Client> {
         let mut client = Client::connect(self.cluster, node).await?;
         client.select(database).await.map(|()| client)
     }

@@ -305,4 +305,10 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         right: "self.tables.save_soon(table.name())",
         wrong: "()",
     },
+    Planted {
+        name: "an idle node deletes what has expired",
+        file: "tombolo-data/src/leftovers.rs",
+        right: "is_reset || knowledge.is_level_15",
+        wrong: "true",
+    },
 ];
