@@ -1,5 +1,6 @@
 import type { Live } from "./feed";
-import { plural, some, span } from "./format";
+import { plural, size, some, span } from "./format";
+import type { Table } from "./model";
 
 /** Something that an operator should know, and the place where it can be dealt with. */
 export interface Remark {
@@ -45,7 +46,14 @@ export function remarks(live: Live): Remark[] {
     );
     say(`Somebody has to decide ${plural(undecided(live), "conflict")}: ${names}.`, "#/conflicts");
   }
-  const apart = all.filter((table) => table.held.some((held) => held.apart));
+  for (const table of all.filter(shortage).slice(0, 3)) {
+    say(`Table ${table.name} cannot merge: ${shortage(table)}`, "#/tables");
+  }
+  for (const table of all.filter((table) => Object.keys(table.given_up).length).slice(0, 3)) {
+    const budgets = some(Object.keys(table.given_up));
+    say(`Table ${table.name} has given up ${budgets} that it kept for an absent node.`);
+  }
+  const apart = all.filter((table) => !shortage(table) && table.held.some((held) => held.apart));
   if (apart.length) {
     say(
       `Tables wait to be joined: ${some(
@@ -74,4 +82,11 @@ export function remarks(live: Live): Remark[] {
     say(`A link with ${refusal.peer} was refused ${ago} ago: ${refusal.reason}`);
   }
   return found;
+}
+
+/** Describes the lack of memory that keeps a table apart from a peer's, if there is one. */
+export function shortage(table: Table): string | undefined {
+  const short = table.held.find((held) => held.shortage)?.shortage;
+  if (!short) return undefined;
+  return `${short.node} lacks at least ${size(short.bytes)}. Raise its max-memory, or delete records.`;
 }

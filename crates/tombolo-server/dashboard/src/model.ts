@@ -100,7 +100,14 @@ export interface Table {
     remaining_ms: number | null;
     from: string[];
   } | null;
-  held: { peer: string; since: number; apart: boolean; preview: Preview | null }[];
+  held: {
+    peer: string;
+    since: number;
+    apart: boolean;
+    preview: Preview | null;
+    shortage: { node: string; bytes: number } | null;
+  }[];
+  given_up: Record<string, number>;
   paused: { since: number } | null;
   changes: number;
   behind: Standing[];

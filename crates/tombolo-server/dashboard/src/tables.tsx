@@ -1,5 +1,6 @@
 import { useState } from "preact/hooks";
 import { post } from "./api";
+import { shortage } from "./attention";
 import type { Live } from "./feed";
 import { compact, count, plural, size, some, span } from "./format";
 import type { Table } from "./model";
@@ -92,6 +93,14 @@ function declared(table: Table) {
 
 /** Whether all nodes have the same table, and if not, why. */
 function State({ table }: { table: Table }) {
+  if (shortage(table)) {
+    return (
+      <div class="held">
+        <Tag tone="bad">cannot merge</Tag>
+        <p>{shortage(table)}</p>
+      </div>
+    );
+  }
   if (table.held.some((held) => held.apart)) return <Held table={table} />;
   if (table.catching_up) {
     return (
