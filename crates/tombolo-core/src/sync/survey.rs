@@ -182,7 +182,8 @@ impl Survey {
             return goes_on;
         };
         for dead in found.iter().filter(|dead| !dead.dot.is_in(&self.spared)) {
-            let (store, time) = (content.replica().store(), content.replica().time());
+            let store = content.replica().store();
+            let time = content.replica().time();
             let is_free = || {
                 !store.may_hide_others(&dead.key)
                     || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time)

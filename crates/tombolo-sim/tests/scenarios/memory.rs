@@ -99,3 +99,15 @@ fn concurrent_values_of_one_key_need_room_side_by_side() {
         "held 0 1 \n limit 0 5000 \n limit 1 5000 \n wait 200 \n joined 0 1",
     );
 }
+
+#[test]
+fn the_lifetimes_of_deleted_collections_make_room_too() {
+    across_a_split(
+        "",
+        "send 0 SADD k0 a ; PEXPIREAT k0 +9000 ; SADD k1 a ; PEXPIREAT k1 +9000",
+        "limit 1 260 \n send 0 DEL k0 k1 \n wait 100
+         short 0 \n send 0 SADD k2 a \n send 0 SADD k2 b \n send 0 SADD k3 a b
+         records 0 4",
+        "records 1 4",
+    );
+}

@@ -135,8 +135,8 @@ impl Engine {
         if has_left {
             tracing::info!(node, "the node is forgotten");
         } else {
-            let text = "the node was down, and is forgotten: the tables give up what they have kept \
-                        for it. If it was written to and returns, deleted keys may return with it";
+            let text = "the node was down, and is forgotten: the tables give up what they have \
+                        kept for it. If it was written to and returns, deleted keys may return too";
             tracing::warn!(node, "{text}");
         }
         self.membership.downs().forget(node);
