@@ -151,6 +151,7 @@ impl Config {
         }
         let calm = rng.chance(if is_ordered { 40 } else { 15 });
         let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
+        let cache_limit = (short_of_memory && !calm).then(|| 100 + rng.clone().below(400) as u64);
         Config {
             nodes: [2, 2, 3, 3, 3, 4][rng.below(6)],
             keys: [1, 2, 2, 3, 3, 5][rng.below(6)],
@@ -166,6 +167,8 @@ impl Config {
             database: true,
             calm,
             short_of_memory,
+            // A cache is usually full.
+            sync_limit: cache_limit.or(faults.sync_limit),
             waiting_bytes: *[0, 1_000].get(rng.clone().below(8)).unwrap_or(&faults.waiting_bytes),
             ..faults
         }
