@@ -30,6 +30,9 @@ impl World {
         if calm && expiry && !streams && !short_of_memory && self.rng.chance(70) {
             return self.idle_absence();
         }
+        if short_of_memory && !calm && self.rng.chance(50) {
+            return self.heal_at_the_limit();
+        }
         if snapshots && is_plain && self.rng.chance(50) { self.black_out() } else { Ok(()) }
     }
 

@@ -1,4 +1,4 @@
-//! The absence of a node without clients. It must change nothing, however long it lasts.
+//! Long absences. That of a node without clients must change nothing, however long it lasts.
 
 use crate::clients::{Form, Work};
 use crate::fault::Fault;
@@ -49,6 +49,23 @@ impl World {
         self.clients.without_idle_node = Some(self.shown_at(busy[0], time).content);
         if self.current[slot].is_none() {
             self.restart(slot);
+        }
+        Ok(())
+    }
+
+    /// Lets clients write on both sides of a split, and heals it while the memory has its limit.
+    pub(crate) fn heal_at_the_limit(&mut self) -> Checked {
+        let Some(away) = self.rng.pick(&self.alive()) else { return Ok(()) };
+        self.isolate(away);
+        for round in 0..3 * BUSY_ROUNDS {
+            if round == 2 * BUSY_ROUNDS {
+                self.network.cut.clear();
+            }
+            if let Some(process) = self.rng.pick(&self.alive()) {
+                self.some_client(process);
+            }
+            self.settle_step()?;
+            self.round()?;
         }
         Ok(())
     }

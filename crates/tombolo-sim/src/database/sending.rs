@@ -9,7 +9,7 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::tables::SimWriter;
 use crate::world::World;
-use tombolo_core::{Dot, Evict};
+use tombolo_core::{Dot, Evict, Tables as _};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
 
@@ -162,7 +162,13 @@ impl World {
     /// Carries out [`Effect::Evict`](tombolo_core::Effect::Evict).
     pub(crate) fn evict_for_sync(&mut self, process: usize, bytes: usize) {
         self.sight(Sight::EvictionForSync);
+        // The chunk may have removed records, so the memory need not be quite full any more.
+        let tables = self.procs[process].node.tables();
+        let is_full = tables.memory().is_some_and(|memory| memory.used >= memory.limit / 2);
+        let pressure = tables.pressure.get();
+        tables.pressure.set(if is_full { pressure.max(Pressure::Short) } else { pressure });
         self.evict(process, |writer| writer.evict_for_sync(bytes));
+        self.procs[process].node.tables().pressure.set(pressure);
     }
 
     fn evict(&mut self, process: usize, evict: impl FnOnce(&mut SimWriter<'_>)) {

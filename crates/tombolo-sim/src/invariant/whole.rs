@@ -90,11 +90,11 @@ pub(crate) fn check_lost(
     table: TableId,
     missing: &VersionVector,
 ) -> Checked {
-    let peers = world.network.peers(process).into_iter().map(|peer| &world.procs[peer]);
-    // Nothing comes from a peer that is held apart for lack of memory (rule 19).
     let me = &world.procs[process];
-    let peers =
-        peers.filter(|peer| !(me.was_short && me.node.is_apart_from(table, peer.incarnation)));
+    // Nothing comes from a peer that is held apart for lack of memory (rule 19).
+    let is_fed = |peer: &usize| !me.was_short || me.fan_out.contains(&(table, *peer));
+    let peers = world.network.peers(process).into_iter().filter(is_fed);
+    let peers = peers.map(|peer| &world.procs[peer]);
     // The link to a process that has ended may still seem to be up.
     let mut origins = peers.filter(|peer| peer.alive && !world.is_superseded(peer.incarnation));
     let Some(origin) = origins.find(|peer| missing.reach(peer.incarnation) > 0) else {
