@@ -25,9 +25,6 @@ const BUSY: usize = SEARCHED / 2;
 /// Maximum number of keys that are noted for the next round. The search finds further ones.
 const MOST_NOTED: usize = 100_000;
 
-/// Bytes that a table counts for a lifetime's record, beside the key of its collection.
-const LIFETIME: usize = 66;
-
 /// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Upkeep {
@@ -159,7 +156,7 @@ impl Cleaner {
             && self.noted.insert(found.key().into())
             && found.of().is_none()
         {
-            self.noted_bytes += LIFETIME + found.key().len();
+            self.noted_bytes += found.lifetime_bytes();
         }
     }
 

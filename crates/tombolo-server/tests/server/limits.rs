@@ -433,6 +433,7 @@ fn the_expiry_of_a_deleted_collection_does_not_stay_until_its_deadline() {
 
 #[test]
 fn a_cache_of_counters_or_expiring_hashes_stays_filled_and_takes_every_write() {
+    const FILLED: u64 = 110;
     let server = Server::start(Settings::default());
     for (name, command) in [("counters", "incr KEY"), ("hashes", "hset KEY a 1")] {
         let mut client = server.connect();
@@ -443,8 +444,9 @@ fn a_cache_of_counters_or_expiring_hashes_stays_filled_and_takes_every_write() {
         for number in 0..1_000 {
             client.ask(&command.replace("KEY", &number.to_string()), ":1|");
             client.call(&format!("expire {number} 86400"));
+            let keys = client.call("dbsize").as_u64();
+            assert!(keys > Some(number.min(FILLED)), "{keys:?} {name} after {number}");
         }
-        assert!(client.call("dbsize").as_u64() > Some(80), "{name}");
     }
 }
 

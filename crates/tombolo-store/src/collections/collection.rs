@@ -344,6 +344,13 @@ impl data::Collection for Collection {
         }
     }
 
+    fn lifetime_bytes(&self) -> usize {
+        match &self.0 {
+            Form::Packed(packed) => packed.page.length(),
+            Form::Spread(spread) => spread.lifetime_bytes,
+        }
+    }
+
     fn note_use(&self) {
         self.change_usage(used_again);
     }

@@ -22,6 +22,7 @@ pub(super) struct Spread {
     pub(super) has_string: bool,
     pub(super) usage: Level,
     lifetime: Option<Lifetime>,
+    pub(super) lifetime_bytes: usize,
     /// Members that were written before this time are hidden.
     cutoff: Millis,
     /// The time of the earliest write to any member.
@@ -58,6 +59,7 @@ impl Spread {
             has_string: false,
             usage: Level::new(Usage::NEW),
             lifetime: None,
+            lifetime_bytes: 0,
             cutoff: Millis(0),
             oldest: Millis(u64::MAX),
             newest: Millis(0),
@@ -177,6 +179,7 @@ impl Spread {
             debug_assert_eq!(role, Role::Lifetime, "markers have methods of their own");
             let lifetimes = events.iter().filter_map(|event| Lifetime::parse(event.entry().value?));
             self.lifetime = lifetimes.max();
+            self.lifetime_bytes = events.iter().map(Record::size).sum();
             return;
         };
         // A transaction has replaced the record, so it is no remnant any more.
