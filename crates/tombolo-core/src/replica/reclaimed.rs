@@ -107,7 +107,11 @@ impl Reclaimed {
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
-            dots.remove_range(self.shared.reach(origin).saturating_add(1)..);
+            // A dot beyond `seen` came with a sync that broke off, so its peer has lost the link.
+            let (shared, seen) = (self.shared.reach(origin), seen.reach(origin));
+            if shared < seen {
+                dots.remove_range(shared + 1..=seen);
+            }
             if !dots.is_empty() {
                 *self.kept.entry(origin).or_default() |= dots;
             }
@@ -156,6 +160,14 @@ mod tests {
         age(&mut reclaimed, 9, 9, 1_000);
         assert!(reclaimed.contains(dot(5)) && !reclaimed.contains(dot(6)));
         assert!(!reclaimed.is_aging());
+    }
+
+    #[test]
+    fn a_dot_that_came_ahead_of_its_turn_is_kept() {
+        let mut reclaimed = Reclaimed::default();
+        [5, 6].into_iter().for_each(|seq| reclaimed.insert(dot(seq)));
+        age(&mut reclaimed, 5, 0, 1_000);
+        assert!(!reclaimed.contains(dot(5)) && reclaimed.contains(dot(6)));
     }
 
     #[test]

@@ -18,6 +18,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "self.waits(false && is_known, fits)",
     },
     Mutant {
+        name: "18: a reclaimed dot beyond seen is forgotten",
+        seeds: 0,
+        file: "reclaimed.rs",
+        right: "dots.remove_range(shared + 1..=seen);",
+        wrong: "dots.remove_range(shared + 1..);",
+    },
+    Mutant {
         name: "18: a sync restores nothing",
         seeds: 0,
         file: "sync/join.rs",
