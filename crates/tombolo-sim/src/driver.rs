@@ -52,6 +52,7 @@ impl World {
             may_hold: false,
             was_short: false,
             ended: Millis(0),
+            looked: None,
             dropped: BTreeSet::new(),
             paused: BTreeMap::new(),
             fills: BTreeSet::new(),
@@ -78,6 +79,7 @@ impl World {
         self.trace.say(self.now, &[slot], || "ends".to_string());
         self.procs[process].alive = false;
         self.procs[process].ended = self.local(process);
+        self.procs.iter_mut().for_each(|other| other.looked = None);
         // If another process of the same node is running, the node's address now leads to that
         // process.
         let others = self.procs.iter().enumerate().rev();

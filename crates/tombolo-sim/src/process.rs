@@ -29,6 +29,8 @@ pub struct Process {
     pub alive: bool,
     /// The cluster time at which the process ended, or 0.
     pub(crate) ended: Millis,
+    /// Its time at its first upkeep since any process has ended.
+    pub(crate) looked: Option<Millis>,
     /// The tables that are open for writes.
     pub writable: BTreeSet<TableId>,
     /// The tables that were ever writable, also if they have been dropped since.

@@ -41,6 +41,8 @@ pub(super) struct Join {
     reclaimed: Dots,
     /// True if a reclaimed member was sent, and is not alive here.
     pub(super) has_refused: bool,
+    /// True if an entry was new. Every response brings those again that were removed ahead.
+    has_merged: bool,
     report: SyncReport,
     pub(super) growth: Growth,
     /// All writes that the response may reflect so far.
@@ -86,7 +88,7 @@ impl Join {
 
     /// Returns the survey that takes the place of this join, and has the pieces that wait.
     pub(super) fn survey<S: Store>(&self, replica: &Replica<S>) -> Survey {
-        let mut survey = Survey::after(self.horizon.clone(), self.report.brought > 0);
+        let mut survey = Survey::after(self.horizon.clone(), self.has_merged);
         for waiting in &self.waiting {
             if let Piece::Keys(keys, seen) = &waiting.piece {
                 survey.on_keys(replica, keys, seen);
@@ -247,8 +249,11 @@ impl Join {
         // Remove the dead dots together with each new entry, so that readers never find the key
         // empty. Removing a dot twice does no harm.
         for entry in &found.entries {
+            self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
-                self.has_refused |= !content.restore(&found.key, entry.as_ref(), &self.asked);
+                let is_restored = content.restore(&found.key, entry.as_ref(), &self.asked);
+                self.has_refused |= !is_restored;
+                self.has_merged |= is_restored;
             }
             content.merge(&found.key, &dead, Some(entry.as_ref()));
         }

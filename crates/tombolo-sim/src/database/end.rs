@@ -68,8 +68,10 @@ impl World {
             return true;
         }
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
-        // A node takes some rounds to notice an absence.
-        let noticed = ended.plus(3 * self.config.max_drift);
+        // A node takes some rounds to notice an absence, and a schedule may put off the first.
+        let noticed = ended
+            .max(self.procs[process].looked.unwrap_or_default())
+            .plus(3 * self.config.max_drift);
         let mut of_key = self.oracle.logs[&self.database()]
             .iter()
             .filter(|op| Subject::of(&op.key).key == subject.key);

@@ -212,6 +212,8 @@ impl World {
         if !self.procs[process].writable.contains(&table) {
             return;
         }
+        let now = self.local(process);
+        self.procs[process].looked.get_or_insert(now);
         for step in 0..steps {
             assert!(step < UPKEEP_STEPS, "the upkeep never ends");
             let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());

@@ -7,6 +7,10 @@ use crate::violation::{Checked, Violation};
 use crate::world::World;
 use tombolo_core::Tables;
 
+/// Bytes by which the estimate of a chunk may be too low: its page may have to name further
+/// processes. That matters only beside the tiny limits of a simulation.
+const MISJUDGED: u64 = 32;
+
 /// The state of a process before a frame arrives.
 pub(crate) struct Room {
     used: u64,
@@ -26,7 +30,7 @@ pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Chec
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
-    let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128);
+    let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128) + MISJUDGED;
     if now.used <= allowed || received(world, process) <= before.received {
         return Ok(());
     }

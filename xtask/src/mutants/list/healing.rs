@@ -25,6 +25,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "dots.remove_range(shared + 1..);",
     },
     Mutant {
+        name: "19: an entry that was removed ahead counts as progress",
+        seeds: 0,
+        file: "sync/join.rs",
+        right: "self.has_merged |= !content.replica().origins().refuses(entry.dot);",
+        wrong: "self.has_merged = true;",
+    },
+    Mutant {
         name: "18: a sync restores nothing",
         seeds: 0,
         file: "sync/join.rs",
