@@ -9,7 +9,7 @@ use crate::sight::Sight;
 use crate::tables::WantedWrite;
 use crate::world::World;
 use std::rc::Rc;
-use tombolo_core::{Answer, Arrival, Dot, Event, Incarnation, Message, OpRef, TableId};
+use tombolo_core::{Answer, Arrival, Dot, Event, Incarnation, Message, OpRef, TableId, Tables};
 use tombolo_wire::{Frame, decode_frame, frames, split_packet};
 
 /// Effect of one delivered frame.
@@ -32,6 +32,8 @@ impl World {
             self.set_silent(channel.to, channel.from, false);
             let held = apart::before(self, channel.to, channel.from);
             let memory = room::before(self, channel.to);
+            let to = &mut self.procs[channel.to];
+            to.used_before_frame = to.node.tables().memory().map_or(0, |memory| memory.used);
             let delivered = self.arrive(channel, &bytes);
             let checked = apart::after(self, channel.to, channel.from, &held);
             if let Err(violation) = checked.and_then(|()| room::after(self, channel.to, memory)) {

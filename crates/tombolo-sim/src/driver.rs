@@ -50,7 +50,8 @@ impl World {
             checked: BTreeMap::new(),
             superseded: false,
             may_hold: false,
-            was_short: false,
+            short: BTreeSet::new(),
+            used_before_frame: 0,
             ended: Millis(0),
             looked: None,
             dropped: BTreeSet::new(),
@@ -205,6 +206,7 @@ impl World {
         let seq = base.expect("the node attaches tables that it made");
         self.send(process, to, &Message::Attach { table, seq });
         self.procs[process].fan_out.insert((table, peer));
+        self.procs[process].short.remove(&(table, peer));
         if let Some(truth) = self.procs[process].truth.get_mut(&table) {
             truth.held_up_to.remove(&to);
         }
@@ -270,7 +272,7 @@ impl World {
         self.sight(Sight::NoRoomToMerge);
         let peer = self.by_incarnation[&peer];
         let me = &mut self.procs[process];
-        me.was_short = true;
+        me.short.insert((table, peer));
         me.fan_out.remove(&(table, peer));
         for (_, links) in me.truth.get_mut(&table).into_iter().flat_map(|it| &mut it.waiting) {
             links.retain(|(to, _)| *to != peer);

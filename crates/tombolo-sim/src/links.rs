@@ -169,6 +169,7 @@ impl World {
         let lose = self.rng.chance(50);
         self.network.close(process, peer, lose);
         self.procs[process].fan_out.retain(|(_, to)| *to != peer);
+        self.procs[process].short.retain(|(_, to)| *to != peer);
         self.procs[process].joined_peers.remove(&peer);
         self.trace.say(self.now, &slots, || "loses the link".to_string());
         let peer = self.procs[peer].id.clone();

@@ -53,8 +53,10 @@ pub struct Process {
     pub superseded: bool,
     /// True if one of the process's tables may be held apart from a peer.
     pub may_hold: bool,
-    /// True once the process has held a table apart for lack of memory.
-    pub(crate) was_short: bool,
+    /// The tables that are held apart from a peer for lack of memory, with that peer's number.
+    pub(crate) short: BTreeSet<(TableId, usize)>,
+    /// The bytes of memory that were in use when the last frame arrived.
+    pub(crate) used_before_frame: u64,
     /// The dropped tables that the process once had.
     pub dropped: BTreeSet<TableId>,
     /// The paused tables, with their contents at the beginning of the pause.

@@ -105,6 +105,10 @@ impl Replicated {
             || sources.peek().is_some() && sources.all(|(_, synced)| *synced)
     }
 
+    pub(super) fn has_synced_with_open(&self) -> bool {
+        self.filling.has_synced_with_open()
+    }
+
     /// Splits the peers that may fill the table into those with an open copy and the others.
     fn feeders(
         &self,

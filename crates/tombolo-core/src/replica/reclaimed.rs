@@ -108,7 +108,8 @@ impl Reclaimed {
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
             // A dot beyond `seen` came with a sync that broke off, so its peer has lost the link.
-            let (shared, seen) = (self.shared.reach(origin), seen.reach(origin));
+            let shared = self.shared.reach(origin);
+            let seen = seen.reach(origin);
             if shared < seen {
                 dots.remove_range(shared + 1..=seen);
             }

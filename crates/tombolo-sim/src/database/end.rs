@@ -1,6 +1,7 @@
 //! The checks of the database after everything has healed and settled.
 
 use crate::model::{Item, Type};
+use crate::store::SimStore;
 use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeMap;
@@ -55,27 +56,31 @@ impl World {
         is_covered && alive.len() == self.config.nodes
     }
 
-    /// Tests if a leftover of `process` may wait beyond the budget. No more of those can come: it
-    /// resets the sum of another process, or its key is older than the end of a process.
-    fn may_await(&self, process: usize, record: &[u8], value: Option<&[u8]>) -> bool {
-        let subject = Subject::of(record);
+    /// Tests if a leftover of `process` under `key` may wait beyond the budget. No more of those
+    /// can come: the key has a reset of another process's sum, or is older than the end of a
+    /// process.
+    fn may_await(&self, process: usize, store: &SimStore, key: &[u8]) -> bool {
         let me = self.procs[process].incarnation.0;
-        let is_own =
-            record.windows(8).any(|it| it == me.to_be_bytes() || it == (!me).to_be_bytes());
-        let is_reset = matches!(subject.aspect, Aspect::Increments(..))
-            && value.is_some_and(|it| subject.is_removal(it));
-        if is_reset && !is_own {
-            return true;
-        }
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
         // A node takes some rounds to notice an absence, and a schedule may put off the first.
         let noticed = ended
             .max(self.procs[process].looked.unwrap_or_default())
             .plus(3 * self.config.max_drift);
-        let mut of_key = self.oracle.logs[&self.database()]
-            .iter()
-            .filter(|op| Subject::of(&op.key).key == subject.key);
-        of_key.any(|op| op.stamp.millis() <= noticed)
+        let mut waits = false;
+        store.each(&mut |record, entry| {
+            let subject = Subject::of(record);
+            let is_mine = |it: &[u8]| it == me.to_be_bytes() || it == (!me).to_be_bytes();
+            waits |= subject.key == key
+                && match subject.aspect {
+                    Aspect::Lifetime => entry.original().stamp.millis() <= noticed,
+                    Aspect::Increments(..) => {
+                        entry.value.is_some_and(|it| subject.is_removal(it))
+                            && !record.windows(8).any(is_mine)
+                    }
+                    _ => false,
+                };
+        });
+        waits
     }
 
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
@@ -102,7 +107,7 @@ impl World {
                 // The rest of its members may have been lost with their process (rule 15).
                 let awaits_members = subject.aspect == Aspect::Cleared
                     && !t.origins().covers_all(&t.store().reach_of(record));
-                let awaits = || awaits_members || self.may_await(process, record, entry.value);
+                let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
                 if may_stay || !is_due && awaits() || streams.contains_key(&key) {
                     return;
                 }

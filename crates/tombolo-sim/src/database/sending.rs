@@ -164,7 +164,8 @@ impl World {
         self.sight(Sight::EvictionForSync);
         // The chunk may have removed records, so the memory need not be quite full any more.
         let tables = self.procs[process].node.tables();
-        let is_full = tables.memory().is_some_and(|memory| memory.used >= memory.limit / 2);
+        let before = self.procs[process].used_before_frame;
+        let is_full = tables.memory().is_some_and(|it| it.used.max(before) >= it.limit / 8 * 7);
         let pressure = tables.pressure.get();
         tables.pressure.set(if is_full { pressure.max(Pressure::Short) } else { pressure });
         self.evict(process, |writer| writer.evict_for_sync(bytes));

@@ -22,7 +22,7 @@ pub(crate) fn before(world: &World, process: usize, peer: usize) -> Vec<Apart> {
     let me = &world.procs[process];
     // Return early for speed: the code below copies `seen` for every frame, and few processes hold
     // a table apart.
-    if !me.may_hold && !me.was_short {
+    if !me.may_hold && me.short.is_empty() {
         return Vec::new();
     }
     let from = world.procs[peer].incarnation;

@@ -47,7 +47,7 @@ pub fn check_open(me: &Process, table: TableId) -> Checked {
     let synced = me.truth.get(&table).is_some_and(|truth| truth.synced_open);
     let fed = me.joined_peers.values().any(|open| open.contains(&table));
     // A table that is held apart from an island is not filled from that island.
-    if fed && !synced && !me.may_hold && !me.was_short {
+    if fed && !synced && !me.may_hold {
         return violation("without what a linked peer's open copy has");
     }
     Ok(())

@@ -92,7 +92,7 @@ pub(crate) fn check_lost(
 ) -> Checked {
     let me = &world.procs[process];
     // Nothing comes from a peer that is held apart for lack of memory (rule 19).
-    let is_fed = |peer: &usize| !me.was_short || me.fan_out.contains(&(table, *peer));
+    let is_fed = |peer: &usize| !me.short.contains(&(table, *peer));
     let peers = world.network.peers(process).into_iter().filter(is_fed);
     let peers = peers.map(|peer| &world.procs[peer]);
     // The link to a process that has ended may still seem to be up.

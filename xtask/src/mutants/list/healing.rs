@@ -20,7 +20,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "18: a reclaimed dot beyond seen is forgotten",
         seeds: 0,
-        file: "reclaimed.rs",
+        file: "replica/reclaimed.rs",
         right: "dots.remove_range(shared + 1..=seen);",
         wrong: "dots.remove_range(shared + 1..);",
     },

@@ -7,8 +7,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "1: a fresh process does not wait",
         seeds: 700,
         file: "node/machine/opening.rs",
-        right: "!awaits && (state.is_filled(&self.cx) || nobody)",
-        wrong: "let _ = nobody;\n        !awaits",
+        right: "!awaits && if is_short { state.has_synced_with_open() } else { is_whole }",
+        wrong: "let _ = (is_short, is_whole);\n        !awaits",
     },
     Mutant {
         name: "1: a node begins a cluster beside a process that says nothing",

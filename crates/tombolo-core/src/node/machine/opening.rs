@@ -107,10 +107,12 @@ impl<T: Tables> Node<T> {
         let awaits = self.awaits_declaration(now, id);
         // No peer can fill the table: no peer was ever linked, all linked peers declare the table
         // differently, or the link broke during the first sync and no peer came back.
-        let nobody = !state.has_peers()
-            && !self.holds.peers(id).any(|peer| self.holds.is_short(peer, id))
-            && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
-        !awaits && (state.is_filled(&self.cx) || nobody)
+        let nobody =
+            !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
+        // The peer that does not fit into the memory may have the only open copy (rule 19).
+        let is_short = self.holds.peers(id).any(|peer| self.holds.is_short(peer, id));
+        let is_whole = state.is_filled(&self.cx) || nobody;
+        !awaits && if is_short { state.has_synced_with_open() } else { is_whole }
     }
 
     /// Returns true if some linked peer has not declared the table yet, and may still do so.
