@@ -19,8 +19,8 @@ mod table;
 
 pub use commands::{check_flush_mode, pong};
 pub use execute::{
-    Answer, Call, Called, Ended, Header, Message, Notes, PIPELINE_REPLIES, PROCEDURE, Portions,
-    Refusal, Replies, Source, execute, serve,
+    Answer, Call, Called, Ended, Header, Host, Message, Notes, PIPELINE_REPLIES, PROCEDURE,
+    Portions, Refusal, Replies, Source, execute, serve,
 };
 pub use protocol::{DATABASES, REDIS_VERSION, REDIS_VERSION_NUMBER};
 pub use spec::Executed;

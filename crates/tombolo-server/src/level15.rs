@@ -1,4 +1,5 @@
-//! Strict tables at level 15 of the protocol, whose log has neither their names nor their numbers.
+//! Level 15 of the protocol. Its log has neither the names nor the numbers of strict tables, and
+//! its calls have no references to scripts.
 
 use tombolo::raw::RawTable;
 use tombolo::{Consistency, Node, WriteError};
@@ -11,6 +12,11 @@ use crate::operate::OperationError;
 /// Without level 15, that holds for all strict ones.
 pub(crate) fn is_for_the_log(node: &Node, consistency: Consistency) -> bool {
     consistency == Consistency::Strict && node.admin().logs_numbers()
+}
+
+/// Returns true if the leader may run a release that takes a reference for the text of a script.
+pub(crate) fn lacks_references(node: &Node) -> bool {
+    !node.admin().logs_numbers()
 }
 
 /// Refuses to give a strict table a number that a member would not hear of.

@@ -4,11 +4,10 @@
 
 use tombolo_data::Transaction;
 
-use super::{answer::Trailer, executor::Executor, header::Header, notes::Notes};
+use super::{answer::Trailer, executor::Executor, header::Header, host::Host, notes::Notes};
 use crate::{
     protocol::{Args, Failure, Reply, UpcomingKeys, each_command},
     spec::{Executed, Run, WRITE},
-    table::CommandTable,
 };
 
 /// Name of the procedure that executes calls: [`serve`].
@@ -62,21 +61,15 @@ impl Call {
 ///
 /// The call stops after a blocking command that finds nothing, once it has [`PIPELINE_REPLIES`],
 /// and before a command or EXEC that needs a call of its own. The other commands have not run. If
-/// none has, the answer is the failure of the first. A long script ends once `is_killed` returns
-/// true.
-pub fn serve(
-    transaction: &mut Transaction<'_>,
-    table: &CommandTable,
-    call: &[u8],
-    is_killed: &dyn Fn() -> bool,
-) -> Vec<u8> {
+/// none has, the answer is the failure of the first.
+pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) -> Vec<u8> {
     let Ok((header, commands)) = postcard::take_from_bytes::<Header<'_>>(call) else {
         let text = "ERR the leader cannot read the request; run one version on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
     transaction.prefetch(UpcomingKeys::scan(commands).keys(commands));
     let mut notes = Notes::default();
-    let executor = Executor::new(table, &header, &mut notes, is_killed);
+    let executor = Executor::new(host, &header, &mut notes);
     let mut serving = Serving {
         executor,
         reply: Reply::new(header.protocol),

@@ -3,16 +3,16 @@
 use tombolo_data::{Halt, Meter, Transaction};
 
 use super::{
-    header::Header,
+    header::{Header, Source},
+    host::Host,
     notes::{Called, Mark, Message, Notes, Refusal},
 };
 use crate::{
     acl::{Denied, Request, User},
     commands::{parse_database, pong},
-    lua::{self, Ask, Script},
+    lua::{self, Ask, Script, Text},
     protocol::{Args, Failure, Reply, parse_i64},
     spec::{Done, Executed, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
-    table::CommandTable,
 };
 
 /// Maximum number of refusals that one execution notes.
@@ -50,24 +50,23 @@ fn halt_of(transaction: &Transaction<'_>) -> Option<Failure> {
 #[inline]
 pub fn execute(
     transaction: &mut Transaction<'_>,
-    table: &CommandTable,
+    host: &Host<'_>,
     header: &Header<'_>,
     spec: &Spec,
     args: Args<'_>,
     reply: &mut Reply,
     notes: &mut Notes,
 ) -> Result<Executed, Failure> {
-    Executor::new(table, header, notes, &|| false).run(transaction, spec, args, reply)
+    Executor::new(host, header, notes).run(transaction, spec, args, reply)
 }
 
 /// The state that the commands of one transaction share.
 pub(super) struct Executor<'e> {
-    table: &'e CommandTable,
+    host: &'e Host<'e>,
     pub(super) header: &'e Header<'e>,
     pub(super) notes: &'e mut Notes,
     /// The state of the notes when the running script began.
     script_began: Mark,
-    is_killed: &'e dyn Fn() -> bool,
     /// The limits of the scripts, from the first one on.
     limits: Option<Box<lua::Limits<'e>>>,
     /// The client's user; `None` if nothing has to be checked.
@@ -89,19 +88,17 @@ pub(super) struct Executor<'e> {
 impl<'e> Executor<'e> {
     #[inline]
     pub(super) fn new(
-        table: &'e CommandTable,
+        host: &'e Host<'e>,
         header: &'e Header<'e>,
         notes: &'e mut Notes,
-        is_killed: &'e dyn Fn() -> bool,
     ) -> Executor<'e> {
         let Header { rights, selected, shown, .. } = *header;
-        let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, table)));
+        let user = (!rights.is_empty()).then(|| Box::new(User::parse(rights, host.commands)));
         Executor {
-            table,
+            host,
             header,
             notes,
             script_began: Mark::default(),
-            is_killed,
             limits: None,
             user,
             selected,
@@ -116,8 +113,11 @@ impl<'e> Executor<'e> {
     /// Finds the row of a command of a call, and checks that the command may run.
     pub(super) fn admit(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
         // The client's node has checked the command, but may run a version with more commands.
-        let spec =
-            self.table.resolve(args)?.ok_or_else(|| Failure::other("ERR unknown command"))?;
+        let spec = self
+            .host
+            .commands
+            .resolve(args)?
+            .ok_or_else(|| Failure::other("ERR unknown command"))?;
         if !spec.takes(args.len()) {
             return Err(Failure::Arity(spec.name));
         }
@@ -207,7 +207,7 @@ impl<'e> Executor<'e> {
                 return Ok(executed);
             }
             Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
-            Run::Help => self.table.help(spec, reply),
+            Run::Help => self.host.commands.help(spec, reply),
             Run::Ping => pong(args, reply)?,
             Run::Select => {
                 self.selected = Some(parse_database(args.at(1))?);
@@ -265,11 +265,11 @@ impl<'e> Executor<'e> {
         reply: &mut Reply,
     ) -> Done {
         let (script, only_reads) =
-            parse_script(self.header, kind, spec, args, transaction.random())?;
-        transaction.charge(self.header.sources.len() as u64, script.source.len())?;
+            parse_script(self.host, self.header, kind, spec, args, transaction.random())?;
+        transaction.charge(self.header.sources.len() as u64, script.text.source.len())?;
         let limits = self.limits.take().unwrap_or_else(|| {
             let meter = transaction.meter().cloned();
-            Box::new(lua::Limits::new(meter, self.header.time_limit, self.is_killed))
+            Box::new(lua::Limits::new(meter, self.header.time_limit, self.host.is_killed))
         });
         let start = reply.len();
         let began = self.notes.mark();
@@ -319,12 +319,12 @@ impl<'e> Executor<'e> {
             }
         };
         let ended = lua::run(script, limits, &mut execute, reply);
-        fatal.map_or_else(|| ended.map_err(Failure::Other), Err)
+        fatal.map_or(ended, Err)
     }
 
     /// Answers `redis.acl_check_cmd`.
     fn tell_permission(&self, args: Args<'_>, reply: &mut Reply) -> Done {
-        let Ok(Some(spec)) = self.table.resolve(args) else {
+        let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err(Failure::other("ERR Invalid command passed to redis.acl_check_cmd()"));
         };
         if !spec.takes(args.len()) {
@@ -375,7 +375,7 @@ impl<'e> Executor<'e> {
 
     /// Finds the row of a command that a script calls. The refusals are in the words of Redis.
     fn admit_from_script(&mut self, args: Args<'_>, only_reads: bool) -> Result<&'e Spec, String> {
-        let Ok(Some(spec)) = self.table.resolve(args) else {
+        let Ok(Some(spec)) = self.host.commands.resolve(args) else {
             return Err("ERR Unknown Redis command called from script".to_owned());
         };
         if !spec.takes(args.len()) {
@@ -397,6 +397,7 @@ impl<'e> Executor<'e> {
 
 /// Returns the script that a command runs, and true if it may only read.
 fn parse_script<'a>(
+    host: &Host<'a>,
     header: &Header<'a>,
     kind: ScriptKind,
     spec: &Spec,
@@ -404,7 +405,7 @@ fn parse_script<'a>(
     seed: u64,
 ) -> Result<(Script<'a>, bool), Failure> {
     let name = args.at(1);
-    let function = (kind == ScriptKind::Function).then_some(name);
+    let is_library = kind == ScriptKind::Function;
     let (source, only_reads) =
         match (kind, header.sources.iter().find(|it| it.name.eq_ignore_ascii_case(name))) {
             (ScriptKind::Text, _) => (name, lua::only_reads(name)),
@@ -412,18 +413,20 @@ fn parse_script<'a>(
             (ScriptKind::Sha1, None) => return Err(Failure::NoScript),
             (ScriptKind::Function, None) => return Err(Failure::other("ERR Function not found")),
         };
-    let count = parse_i64(args.at(2)).ok_or_else(|| match function {
-        Some(_) => Failure::other("ERR Bad number of keys provided"),
-        None => Failure::NotInteger,
+    let count = parse_i64(args.at(2)).ok_or_else(|| match is_library {
+        true => Failure::other("ERR Bad number of keys provided"),
+        false => Failure::NotInteger,
     })?;
     let count = usize::try_from(count)
         .map_err(|_| Failure::other("ERR Number of keys can't be negative"))?;
     if count > args.len() - 3 {
         return Err(Failure::other("ERR Number of keys can't be greater than number of args"));
     }
-    if function.is_some() && !only_reads && !spec.has(WRITE) {
+    if is_library && !only_reads && !spec.has(WRITE) {
         let text = "ERR Can not execute a script with write flag using *_ro command.";
         return Err(Failure::other(text));
     }
-    Ok((Script { source, function, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
+    let is_reference = kind != ScriptKind::Text && source.first() == Some(&Source::REFERENCE);
+    let text = Text { source, text_of: is_reference.then_some(host.text_of), is_library };
+    Ok((Script { text, args, keys: count, seed }, only_reads || !spec.has(WRITE)))
 }

@@ -32,7 +32,7 @@ pub struct Header<'a> {
     /// The commands of each EXEC, as ascending ranges of the bytes behind the header. All other
     /// commands stand alone.
     pub execs: Vec<Range<usize>>,
-    /// The scripts and libraries that the commands name, so that the leader needs no copy of them.
+    /// The scripts and libraries that the commands name.
     #[serde(borrow)]
     pub sources: Vec<Source<'a>>,
 }
@@ -70,8 +70,17 @@ impl Default for Header<'_> {
 pub struct Source<'a> {
     /// The SHA1 or the name of the function, as the command has it.
     pub name: &'a [u8],
-    /// The text of the script, or of the function's library.
+    /// The text of the script, or of the function's library. Or else a [`Source::REFERENCE`].
     pub text: &'a [u8],
     /// True if the script or function has the flag `no-writes`.
     pub only_reads: bool,
+}
+
+impl Source<'_> {
+    /// The first byte of a reference to a text, with which no valid text begins. The other bytes
+    /// must never name another text, so they contain its hash.
+    ///
+    /// With a reference, the cost of a call does not depend on the length of the text. If the
+    /// [`Host`](crate::Host) lacks the text, the command asks for a long run, which must bring it.
+    pub const REFERENCE: u8 = 0;
 }

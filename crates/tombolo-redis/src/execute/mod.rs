@@ -4,6 +4,7 @@ mod answer;
 mod call;
 mod executor;
 mod header;
+mod host;
 mod notes;
 mod portions;
 
@@ -11,5 +12,6 @@ pub use answer::{Answer, Ended, Replies};
 pub use call::{Call, PIPELINE_REPLIES, PROCEDURE, serve};
 pub use executor::execute;
 pub use header::{Header, Source};
+pub use host::Host;
 pub use notes::{Called, Message, Notes, Refusal};
 pub use portions::Portions;

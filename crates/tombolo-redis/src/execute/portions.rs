@@ -6,6 +6,7 @@ use super::{
     answer::{Answer, Ended},
     call::{Call, serve},
     header::Header,
+    host::Host,
 };
 use crate::{
     protocol::{Args, Commands, Failure, Reply, each_command, parse_i64},
@@ -52,7 +53,7 @@ impl Portions {
             Ok(())
         });
         let mut answer = postcard::to_extend(&rest, Vec::new()).expect("a vector takes any bytes");
-        answer.extend(serve(at, table, call.bytes(), &|| false));
+        answer.extend(serve(at, &Host::new(table), call.bytes()));
         answer
     }
 

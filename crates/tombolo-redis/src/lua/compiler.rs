@@ -1,9 +1,10 @@
 //! Compiling scripts within their time limit, and keeping the results.
 
-use super::errors::text;
+use super::errors::{LIBRARY, SCRIPT, text};
 use super::limit;
 use foldhash::HashMap;
 use mlua::{Function, Lua, Value};
+use std::borrow::Cow;
 use std::cell::RefCell;
 
 /// Number of bytes that the compiler gets between two checks of the time. Its work can grow with
@@ -18,6 +19,31 @@ const OVERHEAD: usize = 512;
 
 /// A function, or the message of the compiler.
 type Compiled = Result<Function, String>;
+
+/// Returns the text that a reference names.
+type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
+
+/// The text of a script or a library.
+#[derive(Clone, Copy)]
+pub(crate) struct Text<'a> {
+    /// The text, or a reference to it.
+    pub(crate) source: &'a [u8],
+    /// `Some` for a reference.
+    pub(crate) text_of: Option<TextOf<'a>>,
+    pub(crate) is_library: bool,
+}
+
+impl<'a> Text<'a> {
+    /// Returns the text itself. `None` if this node lacks it.
+    pub(super) fn whole(self) -> Option<Cow<'a, [u8]>> {
+        self.text_of.map_or(Some(self.source.into()), |text_of| text_of(self.source).map(Cow::from))
+    }
+
+    /// Name of the text in error messages.
+    pub(super) fn file(self) -> &'static str {
+        if self.is_library { LIBRARY } else { SCRIPT }
+    }
+}
 
 /// Compiles a text with `load`, which is Lua's own function of that name.
 pub(super) fn compile(
@@ -34,7 +60,7 @@ pub(super) fn compile(
     let body = body.to_vec();
     let mut at = 0;
     let read = lua.create_function_mut(move |lua, ()| {
-        limit::spend(PIECE as u64)?;
+        limit::spend(limit::ROUND)?;
         let piece = &body[at..body.len().min(at + PIECE)];
         at += piece.len();
         lua.create_string(piece)
@@ -50,39 +76,37 @@ pub(super) fn compile(
     limit::spend(0).map(|()| compiled)
 }
 
-/// The functions of the scripts and libraries that an engine has run. A function has no state, so
-/// every user can run the same one.
+/// The functions of the scripts and libraries that an engine has run. Every user can run the same.
 #[derive(Default)]
 pub(super) struct Cache(RefCell<Kept>);
 
 #[derive(Default)]
 struct Kept {
-    /// By the text, for scripts and for libraries.
-    functions: [HashMap<Box<[u8]>, Function>; 2],
+    /// By the source, for each [`kind`] of text.
+    functions: [HashMap<Box<[u8]>, Function>; 4],
     bytes: usize,
 }
 
+fn kind(text: Text<'_>) -> usize {
+    2 * usize::from(text.is_library) + usize::from(text.text_of.is_some())
+}
+
 impl Cache {
-    /// Returns the function of a text. `compile` makes it if it is not kept.
-    pub(super) fn get(
-        &self,
-        body: &[u8],
-        is_library: bool,
-        compile: impl FnOnce() -> mlua::Result<Compiled>,
-    ) -> mlua::Result<Compiled> {
-        if let Some(function) = self.0.borrow().functions[usize::from(is_library)].get(body) {
-            return Ok(Ok(function.clone()));
-        }
-        let compiled = compile()?;
+    pub(super) fn get(&self, text: Text<'_>) -> Option<Function> {
+        self.0.borrow().functions[kind(text)].get(text.source).cloned()
+    }
+
+    /// Keeps the function of a text with `length` bytes, unless that is too long.
+    pub(super) fn keep(&self, text: Text<'_>, length: usize, function: &Function) {
         let kept = &mut *self.0.borrow_mut();
-        let size = body.len() + OVERHEAD;
-        if let Some(function) = compiled.as_ref().ok().filter(|_| size <= KEPT) {
-            if kept.bytes + size > KEPT {
-                *kept = Kept::default();
-            }
-            kept.bytes += size;
-            kept.functions[usize::from(is_library)].insert(body.into(), function.clone());
+        let size = length + OVERHEAD;
+        if size > KEPT {
+            return;
         }
-        Ok(compiled)
+        if kept.bytes + size > KEPT {
+            *kept = Kept::default();
+        }
+        kept.bytes += size;
+        kept.functions[kind(text)].insert(text.source.into(), function.clone());
     }
 }

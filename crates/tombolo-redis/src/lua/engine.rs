@@ -1,15 +1,16 @@
 //! The Lua state of a thread, with the environment of scripts.
 //!
-//! The environment is read-only, and all other state is reset before each run. So successive
-//! scripts can share one state.
+//! The environment is read-only, and all other state but the variables of libraries is reset before
+//! each run. So successive scripts can share one state.
 
-use super::compiler::{Cache, compile};
-use super::errors::{ErrorReply, LIBRARY, SCRIPT, failure_text, is_reply, place, text, text_of};
+use super::compiler::{Cache, Text, compile};
+use super::errors::{ErrorReply, failure_text, is_reply, place, text, text_of};
+use super::header::{Header, LibraryHeader, WRONG_NAME};
 use super::limit::{self, Limits};
 use super::random::Random;
 use super::{bits, json, msgpack, pack, patterns, value};
 use crate::protocol::{
-    Args, Command, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, quoted, shortest,
+    Args, Command, Failure, Protocol, REDIS_VERSION, REDIS_VERSION_NUMBER, Reply, quoted, shortest,
 };
 use mlua::{
     Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib,
@@ -38,29 +39,18 @@ const COPIED: usize = 4 << 30;
 /// Maximum length of a line that a script writes into the log, in bytes.
 const LONGEST_LINE: usize = 4_096;
 
-pub(super) const WRONG_NAME: &str = "Library names can only contain letters, numbers, or \
-                                     underscores(_) and must be at least one character long";
-
 const PRELUDE: &str = include_str!("prelude.lua");
 
 /// A script with its keys and arguments.
 pub(crate) struct Script<'a> {
-    pub(crate) source: &'a [u8],
-    /// The function to call, if the source is a library.
-    pub(crate) function: Option<&'a [u8]>,
-    /// The command, whose words from the fourth on are the keys and the arguments.
+    pub(crate) text: Text<'a>,
+    /// The command. Its second word names the function of a library, and those from the fourth on
+    /// are the keys and the arguments.
     pub(crate) args: Args<'a>,
     /// Number of the keys.
     pub(crate) keys: usize,
     /// Seed of `math.random`.
     pub(crate) seed: u64,
-}
-
-impl Script<'_> {
-    /// Name of the source in error messages.
-    pub(super) fn file(&self) -> &'static str {
-        if self.function.is_some() { LIBRARY } else { SCRIPT }
-    }
 }
 
 /// Executes a command of a script, and writes its reply.
@@ -109,8 +99,8 @@ pub(super) fn with_engine<R>(
 /// Outcome of a script.
 pub(super) enum Ended {
     Replied,
-    /// The source is not valid Lua. Contains the error reply.
-    Invalid(String),
+    /// The text is not valid Lua, or not there.
+    Invalid(Failure),
     /// The script raised an error. Contains the error's text and line.
     Failed(String, i64),
 }
@@ -265,27 +255,39 @@ impl Engine {
     }
 
     /// Returns the function of a script or library, or the error reply.
-    pub(super) fn compile(
-        &self,
-        body: &[u8],
-        file: &str,
-    ) -> mlua::Result<Result<Function, String>> {
-        let compile = || compile(&self.lua, &self.load, body, file.as_bytes());
-        let compiled = self.compiled.get(body, file == LIBRARY, compile)?;
-        Ok(compiled.map_err(|text| format!("ERR Error compiling script (new function): {text}")))
+    pub(super) fn compile(&self, text: Text<'_>) -> mlua::Result<Result<Function, Failure>> {
+        if let Some(function) = self.compiled.get(text) {
+            return Ok(Ok(function));
+        }
+        let Some(whole) = text.whole() else { return Ok(Err(Failure::Long)) };
+        let body = match text.is_library {
+            true => LibraryHeader::parse(&whole).map(|header| header.body),
+            false => Header::parse(&whole).map(|header| header.body),
+        };
+        let body = match body {
+            Ok(body) => body,
+            Err(refusal) => return Ok(Err(Failure::Other(refusal))),
+        };
+        if text.text_of.is_some() {
+            limit::allow_for_compiling();
+            self.state.make_room(&self.lua, self.state.input.get() + body.len())?;
+        }
+        let compiled = compile(&self.lua, &self.load, body, text.file().as_bytes())?;
+        let what = if text.is_library { "function" } else { "script (new function)" };
+        let compiled = compiled.inspect(|function| self.compiled.keep(text, body.len(), function));
+        Ok(compiled.map_err(|why| Failure::Other(format!("ERR Error compiling {what}: {why}"))))
     }
 
     pub(super) fn run(
         &self,
         script: &Script<'_>,
-        body: &[u8],
         execute: &mut Execute<'_>,
         reply: &mut Reply,
     ) -> mlua::Result<Ended> {
         let lua = &self.lua;
-        let body = match self.compile(body, script.file())? {
+        let body = match self.compile(script.text)? {
             Ok(body) => body,
-            Err(text) => return Ok(Ended::Invalid(text)),
+            Err(failure) => return Ok(Ended::Invalid(failure)),
         };
         self.random.seed(script.seed);
         let (keys, arguments) = self.state.converting(lua, script.args.size(), || {
@@ -293,10 +295,13 @@ impl Engine {
             Ok((keys, strings(lua, script.args.from(3 + script.keys))?))
         })?;
         let (succeeded, result): (bool, Value) =
-            EXECUTE.set(execute, || match script.function {
-                None => self.run.call((body, keys, arguments)),
-                Some(name) => {
-                    self.run_function.call((body, lua.create_string(name)?, keys, arguments))
+            EXECUTE.set(execute, || match script.text.is_library {
+                false => self.run.call((body, keys, arguments)),
+                true => {
+                    let name = lua.create_string(script.args.at(1))?;
+                    // A text alone does not tell if its library was loaded again since.
+                    let stays = script.text.text_of.is_some();
+                    self.run_function.call((body, name, keys, arguments, stays))
                 }
             })?;
         if !succeeded {

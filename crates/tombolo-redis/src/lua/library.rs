@@ -6,11 +6,12 @@ use mlua::{Error, LuaString, Table, Value};
 use tombolo_data::Meter;
 
 use super::{
-    engine::{Engine, WRONG_NAME, with_engine},
-    errors::{LIBRARY, failure_text},
+    compiler::Text,
+    engine::{Engine, with_engine},
+    errors::failure_text,
+    header::LibraryHeader,
     limit::{self, Limits, TIME_IS_OVER},
 };
-use crate::protocol;
 
 /// Time that a library has to register its functions, as in Redis.
 const LONGEST_LOAD: Duration = Duration::from_millis(500);
@@ -55,10 +56,9 @@ impl Library {
     ///
     /// The text of the error reply, if the library is not valid.
     pub fn load(source: &[u8], meter: Option<Meter>) -> Result<Library, String> {
-        let header = Header::parse(source)?;
+        let header = LibraryHeader::parse(source)?;
         let limits = Limits::new(meter, Some(LONGEST_LOAD), &|| false);
-        let load =
-            || with_engine(&limits, source.len(), |engine| functions_of(engine, header.body));
+        let load = || with_engine(&limits, source.len(), |engine| functions_of(engine, source));
         let functions = limits
             .with_growing_memory(load)
             .flatten()
@@ -71,17 +71,17 @@ impl Library {
 
     /// Returns true if a valid library does not load without `server`, Valkey's name for `redis`.
     pub(crate) fn needs_name_server(source: &[u8]) -> bool {
-        let Ok(Header { body, .. }) = Header::parse(source) else { return false };
+        let Ok(LibraryHeader { body, .. }) = LibraryHeader::parse(source) else { return false };
         let without_name = [b"#!lua name=trial\nlocal server;", body].concat();
         // A time limit that is missed on a busy machine says nothing about the library.
         Library::load(&without_name, None).is_err_and(|error| error != TIMEOUT)
     }
 }
 
-fn functions_of(engine: &Engine, body: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
-    let body = match engine.compile(body, LIBRARY)? {
+fn functions_of(engine: &Engine, source: &[u8]) -> mlua::Result<Result<Vec<Function>, String>> {
+    let body = match engine.compile(Text { source, text_of: None, is_library: true })? {
         Ok(body) => body,
-        Err(text) => return Ok(Err(text.replacen("script (new function)", "function", 1))),
+        Err(failure) => return Ok(Err(failure.to_string())),
     };
     // The library runs once, to register its functions. It cannot call commands.
     let (succeeded, result): (bool, Value) = engine.load_library.call(body)?;
@@ -118,46 +118,6 @@ fn described(function: &Table) -> mlua::Result<Function> {
     }
     let name = text("function_name")?.unwrap_or_default();
     Ok(Function { name, description: text("description")?, flags })
-}
-
-/// The first line of a library: `#!lua name=mylib`.
-#[derive(Debug)]
-pub(super) struct Header<'a> {
-    name: String,
-    /// The library without its first line. The line break is kept, so that line numbers stay
-    /// correct.
-    pub(super) body: &'a [u8],
-}
-
-impl<'a> Header<'a> {
-    pub(super) fn parse(source: &'a [u8]) -> Result<Header<'a>, String> {
-        let line = source.strip_prefix(b"#!").ok_or("ERR Missing library metadata")?;
-        let invalid = "ERR Invalid library metadata";
-        let end = line.iter().position(|byte| *byte == b'\n').ok_or(invalid)?;
-        let split = protocol::words(&line[..end]).ok_or(invalid)?;
-        let mut words = split.iter().map(|word| String::from_utf8_lossy(word));
-        // If a space follows `#!`, the engine's name is missing and the first word is an option.
-        let has_engine = line.first().is_some_and(u8::is_ascii_graphic);
-        let engine = if has_engine { words.next().unwrap_or_default() } else { "".into() };
-        let mut name = None;
-        for word in words {
-            let value = word.strip_prefix("name=");
-            let value = value.ok_or_else(|| format!("ERR Invalid metadata value given: {word}"))?;
-            if name.replace(value.to_owned()).is_some() {
-                let text = "ERR Invalid metadata value, name argument was given multiple times";
-                return Err(text.to_owned());
-            }
-        }
-        let name = name.ok_or("ERR Library name was not given")?;
-        let is_letter = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-        if name.is_empty() || !name.chars().all(is_letter) {
-            return Err(format!("ERR {WRONG_NAME}"));
-        }
-        if !engine.eq_ignore_ascii_case("lua") {
-            return Err(format!("ERR Engine '{engine}' not found"));
-        }
-        Ok(Header { name, body: &line[end..] })
-    }
 }
 
 #[cfg(test)]

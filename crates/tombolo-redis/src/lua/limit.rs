@@ -26,6 +26,10 @@ const GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 /// Time of the short scripts of one call.
 const SHORT: Duration = Duration::from_millis(5);
 
+/// Time of the short scripts of a call that has to compile a stored text. A text that took longer
+/// than [`SHORT`] would otherwise never be compiled on a thread that serves clients.
+const COMPILING: Duration = Duration::from_millis(25);
+
 /// Interval at which a long script's processor time is read, which takes a system call.
 const LOOK: Duration = Duration::from_millis(10);
 
@@ -82,6 +86,8 @@ pub struct Limits<'a> {
     first_reading: Cell<Option<Duration>>,
     /// True once the time of a run that was undone has been given back.
     has_refunded: Cell<bool>,
+    /// True once the call has got the time for compiling.
+    has_compiled: Cell<bool>,
     progress: RefCell<Progress>,
     /// Index in [`GRANTS`] for the present run.
     run: Cell<usize>,
@@ -117,6 +123,7 @@ impl<'a> Limits<'a> {
             looks_at: Cell::new(None),
             first_reading: Cell::new(None),
             has_refunded: Cell::new(false),
+            has_compiled: Cell::new(false),
             progress: RefCell::default(),
             run: Cell::new(0),
             unchecked: Cell::new(0),
@@ -257,6 +264,15 @@ fn stack_top() -> usize {
 /// Returns the bytes that Lua may take for the running script, whose largest input has `input`.
 pub(super) fn grant(input: usize) -> mlua::Result<usize> {
     RUNNING.with(|limits| limits.grant(input))
+}
+
+/// Gives the short scripts of a call the time [`COMPILING`], once.
+pub(super) fn allow_for_compiling() {
+    RUNNING.with(|limits| {
+        if limits.time.is_some() && limits.short().is_some() && !limits.has_compiled.replace(true) {
+            limits.looks_at.set(Some(Instant::now() + COMPILING));
+        }
+    });
 }
 
 /// Notes `units` of work that is about to be done. Returns the error that ends the script, if it

@@ -19,6 +19,7 @@ mod random;
 mod script;
 mod value;
 
+pub(crate) use compiler::Text;
 pub use engine::sha1_of;
 pub(crate) use engine::{Ask, Script};
 pub use header::only_reads;

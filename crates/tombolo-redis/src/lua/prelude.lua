@@ -374,7 +374,7 @@ local function run(script, keys, arguments)
 end
 
 -- Libraries of functions. A library registers its functions while it is loaded, and can do nothing
--- else then. It is loaded anew for each call, so that no call leaves anything behind.
+-- else then.
 
 -- The functions of the library that is being loaded: in their order, and by their names.
 local registered
@@ -445,16 +445,27 @@ local function load_library(library)
   return succeeded, succeeded and functions or failure
 end
 
-local function run_function(library, name, keys, arguments)
-  local succeeded, functions = load_library(library)
-  if not succeeded then
-    return false, functions
+-- The functions of each library that was called, for as long as the server keeps its code.
+local loaded = set_meta({}, { __mode = 'k' })
+
+local function run_function(library, name, keys, arguments, stays)
+  local functions = loaded[library]
+  if not functions then
+    local succeeded, result = load_library(library)
+    if not succeeded then
+      return false, result
+    end
+    functions = result
   end
   set_raw(globals, 'KEYS', nil)
   set_raw(globals, 'ARGV', nil)
-  return xpcall_raw(function()
+  -- A call that is ended midway may leave the library's variables half changed, and then run again.
+  loaded[library] = nil
+  local succeeded, result = xpcall_raw(function()
     return functions[name:lower()].callback(keys, arguments)
   end, describe)
+  loaded[library] = stays and succeeded and functions or nil
+  return succeeded, result
 end
 
 return run, run_function, load_library

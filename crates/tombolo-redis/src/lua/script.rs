@@ -1,11 +1,9 @@
 //! Compiling and running a script.
 
+use super::compiler::Text;
 use super::engine::{Ended, Execute, Script, sha1_of, with_engine};
-use super::errors::SCRIPT;
-use super::header::Header;
-use super::library;
 use super::limit::Limits;
-use crate::protocol::Reply;
+use crate::protocol::{Failure, Reply};
 
 /// Memory that Lua takes for a key or an argument beside its bytes.
 const WORD: usize = 32;
@@ -16,36 +14,37 @@ const WORD: usize = 32;
 ///
 /// The text of the error reply, if the script is not valid.
 pub fn check(source: &[u8], limits: &Limits<'_>) -> Result<(), String> {
-    let body = Header::parse(source)?.body;
-    let compile = || with_engine(limits, body.len(), |engine| engine.compile(body, SCRIPT));
-    limits.with_growing_memory(compile)?.map(drop)
+    let text = Text { source, text_of: None, is_library: false };
+    let compile = || with_engine(limits, source.len(), |engine| engine.compile(text));
+    limits.with_growing_memory(compile)?.map(drop).map_err(|failure| failure.to_string())
 }
 
 /// Runs a script once, and writes its reply.
 ///
 /// # Errors
 ///
-/// The text of the error reply, if the script ends with an error.
+/// The error of the script, or [`Failure::Long`] if this node lacks its text.
 pub(crate) fn run(
     script: &Script<'_>,
     limits: &Limits<'_>,
     execute: &mut Execute<'_>,
     reply: &mut Reply,
-) -> Result<(), String> {
-    let body = match script.function {
-        None => Header::parse(script.source)?.body,
-        Some(_) => library::Header::parse(script.source)?.body,
-    };
-    let input = body.len() + script.args.size() + WORD * script.args.len();
-    match with_engine(limits, input, |engine| engine.run(script, body, execute, reply))? {
+) -> Result<(), Failure> {
+    let input = script.text.source.len() + script.args.size() + WORD * script.args.len();
+    let ended = with_engine(limits, input, |engine| engine.run(script, execute, reply));
+    match ended.map_err(Failure::Other)? {
         Ended::Replied => Ok(()),
-        Ended::Invalid(text) => Err(text),
+        Ended::Invalid(failure) => Err(failure),
         Ended::Failed(text, line) => {
             let text = limits.ended_for().map_or(text, |reason| format!("ERR {reason}"));
-            let name = script.function.map(|name| String::from_utf8_lossy(name).into_owned());
+            let name = String::from_utf8_lossy(script.args.at(1));
             // A script has no name of its own: clients know it by its hash.
-            let name = name.unwrap_or_else(|| sha1_of(script.source));
-            Err(format!("{text} script: {name}, on {}:{line}.", script.file()))
+            let name = match script.text {
+                Text { is_library: true, .. } => name.into_owned(),
+                Text { text_of: Some(_), .. } => name.to_ascii_lowercase(),
+                Text { source, .. } => sha1_of(source),
+            };
+            Err(Failure::Other(format!("{text} script: {name}, on {}:{line}.", script.text.file())))
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Pipelines and EXEC: their limits, their blocking commands and their rights.
 
-use tombolo_redis::{Answer, Header, PIPELINE_REPLIES, protocol::Failure, serve};
+use tombolo_redis::{Answer, Header, Host, PIPELINE_REPLIES, protocol::Failure, serve};
 
 use crate::support::{Database, NOTHING, TABLE};
 
@@ -79,7 +79,7 @@ fn reading_commands_count_their_hits_and_misses() {
 #[test]
 fn damaged_calls_and_answers_are_errors() {
     let mut database = Database::new();
-    let answer = database.transact(|at| serve(at, &TABLE, b"\xff", &|| false));
+    let answer = database.transact(|at| serve(at, &Host::new(&TABLE), b"\xff"));
     assert!(Answer::parse(&answer).unwrap_err().to_string().contains("cannot read the request"));
     for length in 0..answer.len() {
         assert!(Answer::parse(&answer[..length]).is_err());

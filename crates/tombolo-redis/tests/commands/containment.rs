@@ -284,7 +284,7 @@ fn cve_2025_67733_no_text_forges_a_reply() {
 
 #[test]
 fn cve_2026_23631_a_function_keeps_its_library_while_it_runs() {
-    // The source travels with the call, so that nothing can replace or free it meanwhile.
+    // The engine owns the compiled code, so that nothing can replace or free it meanwhile.
     let text = b"#!lua name=l\nredis.register_function('f', function() \
                  return redis.pcall('function', 'flush').err and 1 end)";
     let sources = vec![tombolo_redis::Source { name: b"f", text, only_reads: false }];

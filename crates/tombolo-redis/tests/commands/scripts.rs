@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tombolo_redis::{Header, Source, protocol::Failure};
+use tombolo_redis::{Answer, Call, Header, Host, Source, protocol::Failure, serve};
 
-use crate::support::{Database, quote};
+use crate::support::{Database, TABLE, command, quote};
 
 fn eval(script: &str) -> String {
     format!("eval {} 0", quote(script.as_bytes()))
@@ -39,6 +39,32 @@ fn named_scripts_come_with_their_sources() {
     assert_eq!(replies[..2], [":1 ", ":2 "]);
     assert!(replies[2].contains("Write commands are not allowed from read-only scripts"));
     assert!(replies[3].contains("with write flag using *_ro command"));
+}
+
+#[test]
+fn a_large_library_is_fetched_and_loaded_once() {
+    let function = |at| format!("redis.register_function('f{at}', function() return {at} end)\n");
+    let counter = "local calls = 0 redis.register_function('count', function(_, args) \
+                   calls = calls + 1 assert(not args[1]) return calls end)\n";
+    let text = format!("#!lua name=l\n{counter}{}", (0..1_000).map(function).collect::<String>());
+    let fetches = std::cell::Cell::new(0);
+    let text_of = &|reference: &[u8]| {
+        fetches.set(fetches.get() + 1);
+        (reference == b"\0known").then(|| text.clone().into_bytes())
+    };
+    let mut database = Database::new();
+    let mut call = |text: &[u8], line: &str| {
+        let sources = vec![Source { name: b"count", text, only_reads: false }];
+        let mut call = Call::new(&Header { sources, ..Header::default() });
+        call.push(command(line).args());
+        let host = Host { text_of, ..Host::new(&TABLE) };
+        let answer = database.transact(|at| serve(at, &host, call.bytes()));
+        Answer::parse(&answer).map(|_| String::from_utf8_lossy(&answer[..2]).into_owned())
+    };
+    let lines = ["fcall count 0", "fcall count 0", "fcall count 0 fails", "fcall count 0"];
+    assert_eq!(lines.map(|line| call(b"\0known", line).unwrap()), [":1", ":2", "-E", ":1"]);
+    assert_eq!(fetches.get(), 1);
+    assert!(matches!(call(b"\0unknown", "fcall count 0"), Err(Failure::Long)));
 }
 
 #[test]

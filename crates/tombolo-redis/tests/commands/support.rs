@@ -6,7 +6,7 @@ use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
-    Answer, Call, CommandTable, Ended, Executed, Header, Notes, execute,
+    Answer, Call, CommandTable, Ended, Executed, Header, Host, Notes, execute,
     protocol::{Command, Failure, Reply, words},
     serve,
     spec::{Route, Spec},
@@ -133,7 +133,7 @@ impl Database {
         assert!(spec.takes(args.len()), "{line}");
         let mut reply = Reply::new(header.protocol);
         let (done, has_written) = self.commit(|at| {
-            execute(at, &TABLE, header, spec, args, &mut reply, &mut Notes::default())
+            execute(at, &Host::new(&TABLE), header, spec, args, &mut reply, &mut Notes::default())
         });
         assert!(!has_written || spec.route(args) != Route::Read, "{line}");
         match done {
@@ -156,7 +156,7 @@ impl Database {
     ) -> Result<(Vec<String>, Notes), Failure> {
         let mut call = Call::new(header);
         lines.iter().for_each(|line| call.push(command(line).args()));
-        let answer = self.transact(|at| serve(at, &TABLE, call.bytes(), &|| false));
+        let answer = self.transact(|at| serve(at, &Host::new(&TABLE), call.bytes()));
         let Answer { replies, notes } = Answer::parse(&answer)?;
         let replies = replies.map(|ended| match ended {
             Ended::Replied(reply) => show(reply),

@@ -124,7 +124,7 @@ impl Export {
         file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
         let libraries = self.loadable_libraries()?;
         self.left_out.iter().try_for_each(|note| file.aux(LEFT_OUT, note))?;
-        for Loaded { library, source } in libraries {
+        for Loaded { library, source, .. } in libraries {
             file.library(library.name.as_bytes(), &source)?;
         }
         while let Some((number, mut capture)) = self.databases.pop_front() {

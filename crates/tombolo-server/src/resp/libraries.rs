@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tombolo::raw::RawTable;
 use tombolo::{Node, Receipt};
-use tombolo_redis::lua::{Library, LibraryFunction};
+use tombolo_redis::lua::{Library, LibraryFunction, sha1_of};
 use tombolo_redis::protocol::{Commands, Failure, each_command};
 use tombolo_redis::spec::Done;
 
@@ -30,9 +30,23 @@ const OVERHEAD: usize = 256;
 pub(crate) struct Loaded {
     pub(crate) library: Library,
     pub(crate) source: Vec<u8>,
+    /// The SHA1 of the source, in hexadecimal digits.
+    pub(crate) sha1: String,
+    /// The fingerprint of the table when the library was read. So one that is loaded again begins
+    /// with fresh variables.
+    pub(crate) version: u64,
+}
+
+/// Reads one library from the table, without a lock.
+pub(crate) fn read(node: &Node, name: &[u8]) -> Option<Loaded> {
+    Some(Loaded::parse(name, &node.raw_table(LIBRARIES)?.get(name)?))
 }
 
 impl Loaded {
+    pub(crate) fn new(library: Library, source: Vec<u8>) -> Loaded {
+        Loaded { library, sha1: sha1_of(&source), source, version: 0 }
+    }
+
     fn size(&self) -> usize {
         let size = |it: &LibraryFunction| {
             OVERHEAD + it.name.len() + it.description.as_ref().map_or(0, String::len)
@@ -74,7 +88,7 @@ impl Loaded {
             });
             Ok(())
         });
-        Loaded { library: Library { name: text(name), functions }, source }
+        Loaded::new(Library { name: text(name), functions }, source)
     }
 }
 
@@ -109,7 +123,12 @@ impl Libraries {
         }
         let mut all = Vec::new();
         if let Some(table) = table {
-            table.for_each(|name, record| all.push(Arc::new(Loaded::parse(name, record.value))));
+            table.for_each(|name, record| {
+                all.push(Arc::new(Loaded {
+                    version: fingerprint,
+                    ..Loaded::parse(name, record.value)
+                }));
+            });
         }
         all.sort_by(|one, other| one.library.name.cmp(&other.library.name));
         let mut functions = HashMap::new();

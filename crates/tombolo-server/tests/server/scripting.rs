@@ -495,6 +495,20 @@ fn a_function_is_known_on_every_node() {
 }
 
 #[test]
+fn a_library_that_is_loaded_again_begins_with_fresh_variables() {
+    let counter = b"#!lua name=c\nlocal n = 0 \
+                    redis.register_function('count', function() n = n + 1 return n end)";
+    let servers = trio();
+    for mut client in clients(&servers) {
+        for _ in 0..3 {
+            client.command(&[b"function", b"load", b"replace", counter]);
+            client.expect("$1\r\nc\r\n");
+            client.ask("fcall count 0", ":1|");
+        }
+    }
+}
+
+#[test]
 fn no_library_function_escapes_the_limits_of_a_script() {
     let short = Settings { ack_timeout: Duration::from_secs(4), ..Settings::default() };
     let server = Server::start(short);

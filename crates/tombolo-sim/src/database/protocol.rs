@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use tombolo_data::{Order, Transaction};
 use tombolo_redis::protocol::Command as Parsed;
 use tombolo_redis::spec::Route;
-use tombolo_redis::{Answer, Call, CommandTable, Ended, Header};
+use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Host};
 
 static COMMANDS: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
 
@@ -21,7 +21,7 @@ const SCRIPT: &str = "local replies = {} \
 
 /// The procedure that executes the commands of clients.
 pub(crate) fn serve(transaction: &mut Transaction<'_>, call: &[u8]) -> Vec<u8> {
-    tombolo_redis::serve(transaction, &COMMANDS, call, &|| false)
+    tombolo_redis::serve(transaction, &Host::new(&COMMANDS), call)
 }
 
 /// Encodes commands as the argument of [`serve`].

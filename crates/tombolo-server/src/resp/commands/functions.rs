@@ -177,7 +177,7 @@ async fn load_all(
                 return Err(Failure::other("ERR FUNCTION LOAD timeout"));
             }
             let library = Library::load(&source, meter.cloned()).map_err(Failure::Other)?;
-            new.push(Loaded { library, source });
+            new.push(Loaded::new(library, source));
             shared.libraries.check(new.iter())?;
         }
         Ok(new)
@@ -212,7 +212,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         it.library.name.to_ascii_lowercase().into_bytes()
     })?;
     reply.array(found.len());
-    for Loaded { library, source } in found.iter().map(Arc::as_ref) {
+    for Loaded { library, source, .. } in found.iter().map(Arc::as_ref) {
         reply.map(if with_code { 4 } else { 3 });
         reply.field("library_name").text(&library.name);
         reply.field("engine").text("LUA");

@@ -8,12 +8,14 @@ use tombolo::{Node, Refused, WriteError, raw};
 use tombolo_data::{Allowance, Meter, Transaction};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Spec};
-use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Notes, PROCEDURE, serve};
+use tombolo_redis::{
+    Answer, Call, CommandTable, Ended, Header, Host, Notes, PROCEDURE, Source, serve,
+};
 
 use crate::resp::kill::Kill;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
-use crate::resp::sources::Stored;
+use crate::resp::sources::text_of;
 use crate::resp::statistics::Words;
 
 /// Number of copies of a call on its way to the leader: the call, its request, and their frame.
@@ -45,7 +47,7 @@ pub(crate) fn script_header<'a>(
     session: &Session,
     protocol: Protocol,
     rights: &'a [u8],
-    stored: &'a [Stored],
+    sources: impl Iterator<Item = Source<'a>>,
 ) -> Header<'a> {
     Header {
         rights,
@@ -53,7 +55,7 @@ pub(crate) fn script_header<'a>(
         notes_reads: session.tracking.as_ref().is_some_and(|tracking| tracking.caches()),
         shown: session.shared.monitors.shown_of_script(),
         time_limit: Some(session.shared.script_time()),
-        sources: stored.iter().map(Stored::source).collect(),
+        sources: sources.collect(),
         ..header(session, protocol)
     }
 }
@@ -73,7 +75,9 @@ pub(crate) fn procedure(
         transaction.set_meter(meter);
     }
     let kill = Kill::default();
-    serve(transaction, commands, call, &|| node.upgrade().is_some_and(|node| kill.has_come(&node)))
+    let is_killed = &|| node.upgrade().is_some_and(|node| kill.has_come(&node));
+    let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
+    serve(transaction, &Host { commands, is_killed, text_of }, call)
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
@@ -128,7 +132,8 @@ pub(crate) async fn read(
     }
     let answer = table.look(|at| {
         session.meter.allow(at, session.shared.turns.allowance());
-        serve(at, session.shared.commands, call.bytes(), &|| false)
+        let text_of = &|reference: &[u8]| text_of(&session.shared.node, reference);
+        serve(at, &Host { text_of, ..Host::new(session.shared.commands) }, call.bytes())
     });
     session.meter.count_work();
     Ok(answer.into())
@@ -151,7 +156,8 @@ async fn read_long(
             }
             let began = Instant::now();
             at.meter().inspect(|meter| meter.begin(Allowance::LONG));
-            let answer = serve(at, shared.commands, call.bytes(), &|| kill.has_come(&shared.node));
+            let is_killed = &|| kill.has_come(&shared.node);
+            let answer = serve(at, &Host { is_killed, ..Host::new(shared.commands) }, call.bytes());
             // A run that has hit a limit is not repeated, whatever it has read.
             let has_halted = at.meter().is_some_and(|meter| meter.halt().is_some());
             let is_late = kill.came() || began.elapsed() >= shared.script_time();

@@ -4,11 +4,12 @@ use tombolo::WriteError;
 use tombolo_data::{Order, Transaction};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::Spec;
-use tombolo_redis::{Executed, Header, Notes, execute};
+use tombolo_redis::{Executed, Header, Host, Notes, execute};
 
 use super::calls::take_notes;
 use crate::resp::failure;
 use crate::resp::session::Session;
+use crate::resp::sources::text_of;
 
 /// Reason why a transaction has written nothing.
 enum Stop {
@@ -40,12 +41,14 @@ pub(crate) fn execute_here(
     let Session { shared, meter, table, writes, .. } = &mut *session;
     let start = reply.len();
     let mut notes = Notes::default();
+    let text_of = &|reference: &[u8]| text_of(&shared.node, reference);
+    let host = Host { text_of, ..Host::new(shared.commands) };
     let mut run = |transaction: &mut Transaction<'_>| {
         // The transaction runs again if another thread has changed what it read.
         reply.truncate(start);
         notes.clear();
         meter.allow(transaction, shared.turns.allowance());
-        let executed = execute(transaction, shared.commands, header, spec, args, reply, &mut notes);
+        let executed = execute(transaction, &host, header, spec, args, reply, &mut notes);
         meter.count_work();
         executed
     };

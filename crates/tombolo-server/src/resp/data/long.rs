@@ -59,7 +59,7 @@ async fn attempt(
     session.hold(args.size())?;
     let stored = Stored::named_by(&session.shared, spec, args);
     let rights = session.rights();
-    let header = script_header(session, reply.protocol, &rights, stored.as_slice());
+    let header = script_header(session, reply.protocol, &rights, stored.iter().map(Stored::source));
     let mut call = Call::new(&Header { selected, ..header });
     call.push(args);
     let mut declared = Declared::default();

@@ -20,6 +20,7 @@ use super::ending::{Step, conclude, received, show_to_monitors};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
+use crate::level15::lacks_references;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
@@ -202,7 +203,7 @@ impl Pipeline {
             if stored.iter().all(|known| known.source().name != args.at(1)) {
                 stored.extend(text);
                 let bytes: usize = stored.iter().map(|it| it.source().text.len()).sum();
-                self.is_closed |= bytes > MOST_SOURCES;
+                self.is_closed |= stored.len() > 1 && bytes > MOST_SOURCES;
             }
         }
     }
@@ -254,7 +255,7 @@ impl Pipeline {
         if let Some(exec) = &mut self.exec {
             self.stored.get_or_insert_default().extend(exec.begin(session).await?);
         }
-        let call = self.call(session, protocol);
+        let call = self.call(session, protocol, pace);
         let table = session.table.clone();
         let answer = match &self.exec {
             None => ask_leader(session, &table, &call, pace, &[]).await,
@@ -288,11 +289,15 @@ impl Pipeline {
     }
 
     /// Encodes the commands that travel, behind those of the session's transaction.
-    fn call(&self, session: &Session, protocol: Protocol) -> Call {
+    fn call(&self, session: &Session, protocol: Protocol, pace: Pace) -> Call {
+        let brings_texts = pace == Pace::Long || lacks_references(&session.shared.node);
+        let source = if brings_texts { Stored::source } else { Stored::reference };
         let rights = self.stored.as_ref().map(|_| session.rights());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),
-            Some((rights, stored)) => script_header(session, protocol, rights, stored),
+            Some((rights, stored)) => {
+                script_header(session, protocol, rights, stored.iter().map(source))
+            }
         };
         let queued = self.exec.as_ref().map(|exec| exec.queue().on_data.bytes());
         let shift = queued.map_or(0, <[u8]>::len);

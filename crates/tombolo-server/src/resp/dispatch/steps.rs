@@ -147,7 +147,8 @@ fn on_data(
         let stored = Stored::named_by(&session.shared, spec, args);
         let order = order.filter(|_| writes(spec, args, stored.as_ref()));
         let rights = session.rights();
-        let header = script_header(session, reply.protocol, &rights, stored.as_slice());
+        let header =
+            script_header(session, reply.protocol, &rights, stored.iter().map(Stored::reference));
         execute_here(session, &header, spec, order, args, reply)?
     } else {
         execute_here(session, &header(session, reply.protocol), spec, order, args, reply)?

@@ -1,10 +1,13 @@
-//! The texts that EVALSHA and FCALL name. They are records of replicated tables, and travel with
-//! each call, so that the leader needs no copy.
+//! The texts that EVALSHA and FCALL name. They are records of replicated tables.
+//!
+//! A short call has only references to them. A long one brings the texts, so that it also succeeds
+//! on a leader that lacks them.
 
 mod scripts;
 
 use std::sync::Arc;
 
+use tombolo::Node;
 use tombolo::raw::Value;
 use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Route, ScriptKind, Spec};
@@ -12,14 +15,19 @@ use tombolo_redis::{Source, lua, spec};
 
 pub(crate) use scripts::{Scripts, load, note_use};
 
-use super::libraries::Loaded;
+use super::libraries::{self, Loaded};
 use super::session::Session;
 use super::shared::Shared;
+
+/// Length of a SHA1 in hexadecimal digits.
+const SHA1_DIGITS: usize = 40;
 
 /// A script or a library, under the name by which a command has asked for it.
 pub(crate) struct Stored {
     name: Vec<u8>,
     text: Text,
+    /// [`Source::REFERENCE`], the SHA1 of the text, and for a library its version and name.
+    reference: Vec<u8>,
     only_reads: bool,
 }
 
@@ -43,15 +51,40 @@ impl Stored {
             }
             _ => return None,
         };
-        Some(Stored { name: args.at(1).to_vec(), text, only_reads })
+        let reference = match &text {
+            Text::Script(_) => [&[Source::REFERENCE], args.at(1)].concat(),
+            Text::Library(loaded) => {
+                let Loaded { library, sha1, version, .. } = &**loaded;
+                let version = version.to_be_bytes();
+                [&[Source::REFERENCE], sha1.as_bytes(), &version, library.name.as_bytes()].concat()
+            }
+        };
+        Some(Stored { name: args.at(1).to_vec(), text, reference, only_reads })
     }
 
+    /// The source with a reference in the place of the text.
+    pub(crate) fn reference(&self) -> Source<'_> {
+        Source { text: &self.reference, ..self.source() }
+    }
+
+    /// The source with the whole text.
     pub(crate) fn source(&self) -> Source<'_> {
         let text: &[u8] = match &self.text {
             Text::Script(text) => text,
             Text::Library(library) => &library.source,
         };
         Source { name: &self.name, text, only_reads: self.only_reads }
+    }
+}
+
+/// Returns the text that a reference names, if `node` has it. Takes no lock.
+pub(crate) fn text_of(node: &Node, reference: &[u8]) -> Option<Vec<u8>> {
+    match reference.get(1..)?.split_at_checked(SHA1_DIGITS)? {
+        (sha1, []) => Scripts(node).find(sha1).map(|text| text.to_vec()),
+        (sha1, library) => {
+            let loaded = libraries::read(node, library.get(size_of::<u64>()..)?);
+            loaded.filter(|it| it.sha1.as_bytes() == sha1).map(|it| it.source)
+        }
     }
 }
 

@@ -1,0 +1,23 @@
+//! The node on which commands are executed.
+
+use crate::table::CommandTable;
+
+/// Everything that the executor asks of its own node.
+#[derive(Clone, Copy)]
+pub struct Host<'a> {
+    /// The commands that the node knows.
+    pub commands: &'a CommandTable,
+    /// Returns true once a long script must end.
+    pub is_killed: &'a dyn Fn() -> bool,
+    /// Returns the text for a [`Source::REFERENCE`](crate::Source::REFERENCE), if the node has it.
+    /// It is asked only if this thread has not compiled that text.
+    pub text_of: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
+}
+
+impl<'a> Host<'a> {
+    /// A node that stores no texts, and ends no script.
+    #[inline]
+    pub fn new(commands: &'a CommandTable) -> Host<'a> {
+        Host { commands, is_killed: &|| false, text_of: &|_| None }
+    }
+}
