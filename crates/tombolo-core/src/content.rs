@@ -14,7 +14,7 @@ use crate::id::Incarnation;
 use crate::message::{OpRef, SyncEnd};
 use crate::renewals::{Overtaken, Renewals};
 use crate::replica::{Discarded, End, Reclaimer, Replica, Sweep, Written};
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -317,11 +317,11 @@ impl<S: Store> Content<S> {
     /// number of records examined.
     pub fn sweep(
         &mut self,
-        from: u64,
+        from: &Cursor,
         time: Millis,
         max_drift: u64,
         which: Sweep,
-    ) -> (Option<u64>, usize) {
+    ) -> (Option<Cursor>, usize) {
         let swept = self.replica.sweep(from, time, max_drift, which);
         for (key, dot, end) in &swept.found {
             match end {

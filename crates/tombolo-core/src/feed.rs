@@ -8,7 +8,7 @@
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::replica::Replica;
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
@@ -83,7 +83,7 @@ struct Open {
     turned: BTreeSet<Incarnation>,
     /// Start of the next step of the scan for those owners' records; `None` when the scan is
     /// complete.
-    next: Option<u64>,
+    next: Option<Cursor>,
     /// Keys that the scan found and whose change is still to be published.
     due: Vec<Box<[u8]>>,
 }
@@ -165,7 +165,7 @@ impl Feed {
         if let Some(open) = self.open.as_mut().filter(|_| !turned.is_empty()) {
             open.turned.extend(turned);
             // Restart the scan: a scan under way may already have passed records of these owners.
-            open.next = Some(0);
+            open.next = Some(Cursor::START);
         }
     }
 
@@ -180,8 +180,8 @@ impl Feed {
         let Some(open) = &mut self.open else { return false };
         // Publish the pending keys before scanning further, so that `due` stays small.
         if open.due.is_empty() {
-            let Some(from) = open.next else { return false };
-            open.find_due(from, replica);
+            let Some(from) = open.next.take() else { return false };
+            open.find_due(&from, replica);
         }
         let mut published = 0;
         while published < most
@@ -211,7 +211,7 @@ impl Feed {
 
 impl Open {
     /// Scans one step of the store, starting at `from`, for records of owners that went up or down.
-    fn find_due<S: Store>(&mut self, from: u64, replica: &Replica<S>) {
+    fn find_due<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) {
         // Only keys are collected here. Their values are read when the change is published, and may
         // be newer by then.
         let Open { turned, due, .. } = self;

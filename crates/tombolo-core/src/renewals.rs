@@ -63,7 +63,7 @@ impl Renewals {
             Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
             None => {
                 self.remember(value, event.dot);
-                !renewals(replica, key, original).is_empty()
+                !replica.delta().has_emptied() && !renewals(replica, key, original).is_empty()
             }
         };
         if is_overtaken {

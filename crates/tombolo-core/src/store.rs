@@ -10,8 +10,34 @@ use alloc::vec::Vec;
 
 pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
-/// The in-memory store of one table, with a single writer. Readers of a concurrent store do not
-/// wait.
+/// Bytes that a record which lies by itself takes at least, beside its key and value.
+const OVERHEAD: usize = 48;
+
+/// Returns the bytes that an event of `key` takes at least, if its record lies by itself.
+pub fn size_of_record(key: &[u8], entry: &EntryRef<'_>) -> usize {
+    key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD
+}
+
+/// The place at which a walk over a store goes on. The default is the beginning.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Cursor {
+    /// A number that never falls during a walk. Only the store knows its meaning.
+    pub place: u64,
+    /// The last key that was visited at that place, if more may follow there.
+    pub after: Option<Box<[u8]>>,
+}
+
+impl Cursor {
+    /// The beginning of a walk.
+    pub const START: Cursor = Cursor::at(0);
+
+    /// Returns the cursor before the first key at `place`.
+    pub const fn at(place: u64) -> Cursor {
+        Cursor { place, after: None }
+    }
+}
+
+/// The in-memory store of one table, with a single writer.
 ///
 /// A walk over all records is made of steps that are short however many records there are, and the
 /// store may change between two of them.
@@ -23,6 +49,16 @@ pub trait Store {
     /// either the old entries or the new ones.
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>);
 
+    /// Does [`Store::replace`] for all entries of `key`, and passes each of them to `see`.
+    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        let mut gone = Vec::new();
+        self.entries(key, &mut |entry| {
+            gone.push(entry.dot);
+            see(entry);
+        });
+        self.replace(key, &gone, Some(new));
+    }
+
     /// Begins a batch. Until [`Store::commit`], readers see every key unchanged, whatever
     /// [`Store::replace`] does. The table's own reads see the changes.
     fn begin(&mut self) {}
@@ -32,19 +68,24 @@ pub trait Store {
     fn commit(&mut self) {}
 
     /// Does one step of a walk, starting at `from`: calls `see` for some keys, with all entries of
-    /// a key in a row. Returns the start of the next step, or `None` at the end. A walk begins at
-    /// 0.
+    /// a key in a row. Returns the start of the next step, or `None` at the end.
     ///
-    /// A key that the store holds throughout the walk is visited exactly once, or twice if a write
-    /// to its collection has moved it meanwhile. A step visits a few hundred keys at most.
-    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64>;
+    /// A key that the store holds throughout the walk is visited exactly once. A step visits a few
+    /// hundred keys at most. An open batch lifts both limits for the collections that it meets.
+    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor>;
 
     /// Does all steps of a walk at once. The time grows with the size of the store.
     fn walk_all(&self, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) {
-        let mut next = Some(0);
+        let mut next = Some(Cursor::START);
         while let Some(from) = next {
-            next = self.walk(from, see);
+            next = self.walk(&from, see);
         }
+    }
+
+    /// Returns the bytes that an event of `key` takes at least, if a walk has it after one of the
+    /// key `previous`. Neighbours may share memory.
+    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, _previous: &[u8]) -> usize {
+        size_of_record(key, entry)
     }
 
     /// The keys of the clear markers: records that delete the events of other records (rule 15).
@@ -145,12 +186,13 @@ impl Store for BTreeStore {
         }
     }
 
-    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {
-        for (key, entries) in self.keys.iter().filter(|(key, _)| reference_step(key) == from) {
+    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        for (key, entries) in self.keys.iter().filter(|(key, _)| reference_step(key) == from.place)
+        {
             for entry in entries {
                 see(key, entry.as_ref());
             }
         }
-        Some(from + 1).filter(|next| *next < REFERENCE_STEPS)
+        Some(from.place + 1).filter(|next| *next < REFERENCE_STEPS).map(Cursor::at)
     }
 }

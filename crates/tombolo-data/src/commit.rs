@@ -208,7 +208,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         });
         self.make_room(changes.clone(), &|key| writes.concern(key))?;
         let now = began.max(self.now);
-        let count = writes.steps().count();
+        let count = writes.count();
         let late = self.expiring_meanwhile(writes, count, began, now);
         let in_time = changes.filter(|(record, change)| {
             late.is_empty() || member_of(record, *change).is_none_or(|key| !late.contains(key))

@@ -2,19 +2,12 @@
 //!
 //! In a table without collections an increment writes the new total, and the later total wins.
 
-use crate::encoding::{CollectionType, PartKey, Total};
+use crate::encoding::{Bytes, CollectionType, PartKey, Total, as_integer};
 use crate::error::TransactionError;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
 
 type Done<T> = Result<T, TransactionError>;
-
-/// Parses a 64-bit integer in its canonical form.
-pub(crate) fn as_integer(text: &[u8]) -> Option<i64> {
-    // `parse` alone would also take "+1", "01" and "-0".
-    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    if is_canonical && text.len() <= 20 { str::from_utf8(text).ok()?.parse().ok() } else { None }
-}
 
 /// Returns the integer `text` plus `by`. A missing text counts as 0.
 pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
@@ -58,7 +51,7 @@ impl Transaction<'_> {
         // The last digit depends on the order in which floats are added, so readers' digits count.
         let digits = self.increase(key, Total::from(by), expires)?;
         if let Some(digits) = digits.filter(|digits| float_plus(Some(digits), 0.0).is_ok()) {
-            return Ok(digits);
+            return Ok(digits.to_vec());
         }
         let digits = sum.to_string().into_bytes();
         self.put(key, &digits, expires)?;
@@ -83,7 +76,7 @@ impl Transaction<'_> {
         key: &[u8],
         by: Total,
         expires: Option<SystemTime>,
-    ) -> Done<Option<Vec<u8>>> {
+    ) -> Done<Option<Bytes<'static>>> {
         if !self.takes_collections() || self.is_reserved(key) {
             return Ok(None);
         }

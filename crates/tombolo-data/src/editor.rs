@@ -1,12 +1,11 @@
 //! Writes to the members of one collection. The files of the types build on them.
 
-use crate::counter::as_integer;
-use crate::encoding::{CollectionType, PartKey, Sum, Total};
+use crate::encoding::{Bytes, CollectionType, PartKey, Sum, Total, as_integer};
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::meter::LOOKUP;
 use crate::records::ORDERED;
-use crate::records::{Collection, Member};
+use crate::records::{Collection, Member, Part};
 use crate::transaction::{Start, Transaction};
 use crate::value::{members_of, show};
 use crate::writes::Kind;
@@ -120,9 +119,11 @@ impl<'t, 'a> Editor<'t, 'a> {
         if let (State::Written, Some(writes)) = (self.state, &mut self.transaction.writes) {
             part.encode(&mut writes.scratch);
             if let Some(written) = writes.pending(&writes.scratch) {
-                let member = written
-                    .map(|entry| Member::new(self.before.of(), name, entry).with_offset(offset));
-                return Ok(member.filter(|member| self.before.shows(*member)));
+                let member = written.map(|EntryRef { value, expires, .. }| {
+                    let value = value.unwrap_or_default().into();
+                    Member::new(self.before.of(), name.into(), value, expires).with_offset(offset)
+                });
+                return Ok(member.filter(|member| self.before.shows(member)));
             }
         }
         Ok(self.before.get(name))
@@ -188,7 +189,7 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Adds to the number that a member holds, and returns its new value. The increment is stored,
     /// not the result, so that the increments of two islands add up.
-    pub(crate) fn add(&mut self, name: &[u8], by: Total) -> Done<Vec<u8>> {
+    pub(crate) fn add(&mut self, name: &[u8], by: Total) -> Done<Bytes<'static>> {
         self.read_if(State::Written)?;
         let (known, expires) = self.before.get(name).map(|it| (it.position, it.expires)).unzip();
         let position = known.unwrap_or_else(|| self.next_position(name));
@@ -202,7 +203,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
         let sums = PartKey::increments(of, self.key, name);
         let total = self.transaction.add_to_sums(sums, position, found, by, expires.flatten())?;
-        Ok(total.added_to_member(of, found.and_then(|found| found.base(name))))
+        Ok(total.added_to_member(of, found.and_then(|found| found.base(name)).as_deref()))
     }
 
     /// Sets or clears the expiry of a member. Its increments stay increments, so that those of
@@ -214,9 +215,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         let of = self.before.of();
         let Editor { key, ref mut transaction, .. } = *self;
         transaction.keep_lapsed(&*found, name, expires)?;
-        each_sum(&*found, name, |name, _| {
-            transaction.renew_part(PartKey::increments(of, key, name), expires)
-        })?;
+        each_sum(&*found, name, |sum| transaction.renew_part(sum.key(), expires))?;
         // The record of a member without a base value may be left from an earlier collection.
         if found.base(name).is_none() {
             return Ok(());
@@ -242,29 +241,22 @@ impl<'t, 'a> Editor<'t, 'a> {
             return Ok(());
         };
         let mut remnants = found.remnants(name, self.transaction.start.now).into_iter();
-        remnants.try_for_each(|(part, entry)| self.transaction.remove_part(part, entry))
+        remnants.try_for_each(|it| self.transaction.remove_part(it.key(), it.entry()))
     }
 
     /// Takes away the increments of a member that this node has seen.
     fn reset_sums(&mut self, name: &[u8]) -> Done {
         let Some(found) = &self.before.found else { return Ok(()) };
-        each_sum(&**found, name, |name, entry| {
-            let part = PartKey::increments(self.before.of(), self.key, name);
-            self.transaction.remove_part(part, entry)
-        })
+        each_sum(&**found, name, |sum| self.transaction.remove_part(sum.key(), sum.entry()))
     }
 }
 
-/// Calls `see` with the name and the entry of each sum of a member, until it fails.
-fn each_sum(
-    found: &dyn Collection,
-    name: &[u8],
-    mut see: impl FnMut(&[u8], EntryRef<'_>) -> Done,
-) -> Done {
+/// Calls `see` with each sum of a member, until it fails.
+fn each_sum(found: &dyn Collection, name: &[u8], mut see: impl FnMut(&Part<'_>) -> Done) -> Done {
     let mut done = Ok(());
-    found.sums(name, &mut |name, entry| {
+    found.sums(name, &mut |sum| {
         if done.is_ok() {
-            done = see(name, entry);
+            done = see(sum);
         }
     });
     done
@@ -279,14 +271,15 @@ impl Transaction<'_> {
         name: &[u8],
         expires: Option<Millis>,
     ) -> Done {
-        for (part, entry) in found.lapsed(name, self.start.now) {
+        for part in found.lapsed(name, self.start.now) {
+            let entry = part.entry();
             let owner = entry.owner();
             // A proposed renewal carries no value, and the leader shows none for this record.
             let kind = match self.start.is_proposal {
                 true => Kind::Put(Some(owner)),
                 false => Kind::Renew(owner, entry.original()),
             };
-            self.write(&part.to_bytes(), kind, entry.value.unwrap_or_default(), expires)?;
+            self.write(&part.key().to_bytes(), kind, entry.value.unwrap_or_default(), expires)?;
         }
         Ok(())
     }
@@ -306,18 +299,19 @@ impl Transaction<'_> {
         let mut total = Total::default();
         let mut own = None;
         if let Some(found) = found {
-            found.sums(number.name, &mut |name, entry| {
-                let mut sum = entry.value.and_then(Sum::parse).unwrap_or_default();
+            found.sums(number.name, &mut |stored| {
+                let name = stored.key().name;
+                let mut sum = stored.entry().value.and_then(Sum::parse).unwrap_or_default();
                 debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
                 if own.is_none() && Sum::writer(name) == writer {
                     sum = sum.increased(by, self.unique_above(sum.version()), members);
-                    own = Some((name, sum));
+                    own = Some((Bytes::copied(name), sum));
                 }
                 total = total + sum.total().unwrap_or_default();
             });
         }
         if let Some((name, sum)) = own {
-            self.put_part(PartKey { name, ..number }, &sum.to_bytes(), expires)?;
+            self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
             return Ok(total);
         }
         let version = self.unique_above(0);

@@ -233,7 +233,7 @@ impl Evictor {
     fn is_arriving(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
         let Some(merged) = &self.merged else { return false };
         let found = records.collection(key, now);
-        found.is_some_and(|found| found.entries().any(|(_, entry)| !merged.covers(entry.dot)))
+        found.is_some_and(|found| found.entries().any(|part| !merged.covers(part.entry().dot)))
     }
 
     /// Returns the level of use that a key has after a visit.

@@ -122,14 +122,12 @@ fn tidy(
     knowledge: &Knowledge<'_>,
 ) -> Done<bool> {
     let Start { writer: me, now, few, .. } = transaction.start;
-    let mut sums = Vec::new();
-    found.sums(name, &mut |name, entry| {
-        let part = match found.of() {
-            Some(of) if of != CollectionType::Counter => PartKey::increments(of, found.key(), name),
-            _ => PartKey::member(CollectionType::Counter, found.key(), name),
-        };
-        sums.extend(entry.value.and_then(Sum::parse).map(|sum| Found { part, entry, sum }));
-    });
+    let mut stored = Vec::new();
+    found.sums(name, &mut |sum| stored.push(sum.clone()));
+    let parsed =
+        stored.iter().map(|it| (it.key(), it.entry(), it.entry().value.and_then(Sum::parse)));
+    let sums: Vec<_> =
+        parsed.filter_map(|(part, entry, sum)| Some(Found { part, entry, sum: sum? })).collect();
     let is_sealed = |it: &Found<'_>| it.entry.value.is_some_and(Sum::is_sealed);
     let may_run = |writer: Incarnation| writer == me || roster.may_run.contains(&writer);
     let is_final = |it: &&Found<'_>| {

@@ -60,8 +60,8 @@ impl HashMut<'_, '_> {
     /// Does for a field what [`Transaction::add`] does for a key.
     pub fn add(&mut self, field: &[u8], by: i64) -> Done<i64> {
         let before = self.0.get(field)?;
-        let expires = before.and_then(|field| field.expires);
-        let sum = integer_plus(before.map(Member::value), by)?;
+        let expires = before.as_ref().and_then(|field| field.expires);
+        let sum = integer_plus(before.map(Member::into_value).as_deref(), by)?;
         let digits = self.0.add(field, Total::from(by))?;
         // A field with float increments cannot show every integer, so it is set instead.
         if integer_plus(Some(&digits), 0) != Ok(sum) {
@@ -72,7 +72,7 @@ impl HashMut<'_, '_> {
 
     /// Does for a field what [`Transaction::add_float`] does for a key.
     pub fn add_float(&mut self, field: &[u8], by: f64) -> Done<Vec<u8>> {
-        float_plus(self.0.get(field)?.map(Member::value), by)?;
-        self.0.add(field, Total::from(by))
+        float_plus(self.0.get(field)?.as_ref().map(Member::value), by)?;
+        Ok(self.0.add(field, Total::from(by))?.to_vec())
     }
 }

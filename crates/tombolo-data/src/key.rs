@@ -5,7 +5,7 @@ use crate::encoding::stream::copied;
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role, Sum, Tally};
 use crate::error::TransactionError;
 use crate::meter::{LOOKUP, VISIT};
-use crate::records::Collection;
+use crate::records::{Collection, Member};
 use crate::transaction::Transaction;
 use crate::value::Value;
 use crate::writes::Kind;
@@ -67,7 +67,7 @@ impl Transaction<'_> {
         self.earn_for(found.key(), Some(found));
         match found.tally().filter(|_| found.count() > self.start.few) {
             Some(tally) => self.clear_members(found, tally)?,
-            None => found.entries().try_for_each(|(part, entry)| self.remove_part(part, entry))?,
+            None => found.entries().try_for_each(|it| self.remove_part(it.key(), it.entry()))?,
         }
         Ok(true)
     }
@@ -78,9 +78,9 @@ impl Transaction<'_> {
         let me = self.start.writer;
         if tally.may_need_resets(me) {
             self.charge(VISIT * found.count() as u64, 0)?;
-            let sums = found.entries().filter(|(part, _)| part.role.is_sum());
-            let mut shared = sums.filter(|(part, entry)| Sum::needs_reset(me, part.name, *entry));
-            shared.try_for_each(|(part, entry)| self.remove_part(part, entry))?;
+            let sums = found.entries().filter(|part| part.role().is_sum());
+            let mut shared = sums.filter(|sum| Sum::needs_reset(me, sum.key().name, sum.entry()));
+            shared.try_for_each(|it| self.remove_part(it.key(), it.entry()))?;
         }
         let writes = self.writes.as_ref().ok_or(TransactionError::ReadOnly)?;
         for record in writes.members_put(found.key()) {
@@ -150,7 +150,7 @@ impl Transaction<'_> {
         self.delete(to)?;
         let mut copy = Editor::open(self, to, members.of())?;
         if members.of() == CollectionType::List {
-            copy.push(crate::list::End::Right, members.iter().map(|member| member.value()))?;
+            copy.push(crate::list::End::Right, members.iter().map(Member::into_value))?;
         } else if members.of() == CollectionType::Stream {
             let salt = copy.transaction.new_name();
             for record in members.iter() {

@@ -59,10 +59,10 @@ impl Waiting {
         Some(wait)
     }
 
-    /// Returns the memory of `parts`, if they fit beside the leftovers that wait already.
-    fn room_for<'p>(
+    /// Returns the memory of `records`, if they fit beside the leftovers that wait already.
+    fn room_for(
         &self,
-        mut parts: impl Iterator<Item = PartKey<'p>>,
+        mut records: impl Iterator<Item = Vec<u8>>,
         knowledge: &Knowledge<'_>,
     ) -> Option<usize> {
         if knowledge.is_short {
@@ -73,8 +73,8 @@ impl Waiting {
             return Some(0);
         }
         let room = knowledge.limits.waiting_bytes.saturating_sub(self.bytes);
-        parts.try_fold(0, |bytes, part| {
-            Some(bytes + OVERHEAD + knowledge.size(part)).filter(|bytes| *bytes <= room)
+        records.try_fold(0, |bytes, record| {
+            Some(bytes + OVERHEAD + knowledge.size(&record)).filter(|bytes| *bytes <= room)
         })
     }
 }
@@ -112,7 +112,8 @@ impl Visit<'_, '_, '_> {
         let record = PartKey::lifetime(found.key());
         let is_leaving = lifetime.is_some() && found.of().is_none() || deadline.is_some();
         let may_fit = self.waiting.too_large.take_if(|key| **key == *found.key()).is_none();
-        let parts = found.remains().chain(is_leaving.then_some(record));
+        let leaving = is_leaving.then_some(record).into_iter().map(PartKey::to_bytes);
+        let parts = found.remains().map(|part| part.key().to_bytes()).chain(leaving);
         let bytes = if may_fit { self.waiting.room_for(parts, knowledge) } else { None };
         let before = self.transaction.written();
         let is_clear = self.free_remains(bytes.is_some())?;
@@ -161,7 +162,8 @@ impl Visit<'_, '_, '_> {
         let has_expired = lifetime.deadline <= now || lifetime.has_ended();
         let is_known = has_expired && self.is_known();
         let mut is_clear = true;
-        for part in found.remains().take(knowledge.limits.step) {
+        for remain in found.remains().take(knowledge.limits.step) {
+            let part = remain.key();
             is_clear = false;
             let name = part.to_bytes();
             let shown = self.transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));

@@ -1,7 +1,7 @@
 //! Lists: elements whose names are their places, so that two islands' elements all stay.
 
 use crate::editor::Editor;
-use crate::encoding::{CollectionType, Place};
+use crate::encoding::{Bytes, CollectionType, Place};
 use crate::error::TransactionError;
 use crate::members::Members;
 use crate::records::Member;
@@ -51,9 +51,11 @@ impl ListMut<'_, '_> {
         let count = count.min(list.len());
         let mut take = |element: Member<'_>| {
             see(element.value());
-            self.remove(element)
+            self.remove(&element)
         };
         match end {
+            End::Left if count == 1 => list.nth(0).map_or(Ok(()), take)?,
+            End::Right if count == 1 => list.nth(list.len() - 1).map_or(Ok(()), take)?,
             End::Left => list.range(0..count).try_for_each(&mut take)?,
             End::Right => {
                 list.range_back(list.len() - count..list.len()).try_for_each(&mut take)?
@@ -63,12 +65,12 @@ impl ListMut<'_, '_> {
     }
 
     /// Removes one of [`ListMut::elements`].
-    pub fn remove(&mut self, element: Member<'_>) -> Done {
+    pub fn remove(&mut self, element: &Member<'_>) -> Done {
         self.0.remove_known(element.name())
     }
 
     /// Gives one of [`ListMut::elements`] another value.
-    pub fn replace(&mut self, element: Member<'_>, value: &[u8]) -> Done {
+    pub fn replace(&mut self, element: &Member<'_>, value: &[u8]) -> Done {
         self.0.put(element.name(), value, None)
     }
 
@@ -80,14 +82,14 @@ impl ListMut<'_, '_> {
         let Some(previous) = rank.checked_sub(1) else {
             return self.push(End::Left, [value].into_iter()).map(drop);
         };
-        let mut around = list.range(previous..list.len().min(rank + 1)).map(Member::name);
+        let mut around = list.range(previous..list.len().min(rank + 1)).map(Member::into_name);
         let before = around.next().unwrap_or_default();
         let transaction = &mut self.0.transaction;
         let after = around.next();
         let unique = transaction.unique_above(0);
-        let name = Place::between(before, after, transaction.start.writer, unique);
+        let name = Place::between(&before, after.as_deref(), transaction.start.writer, unique);
         debug_assert!(
-            before < &name[..] && after.is_none_or(|after| &name[..] < after),
+            *before < *name && after.is_none_or(|after| *name < *after),
             "places have the order of the list"
         );
         self.0.put(&name, value, None)
@@ -96,25 +98,22 @@ impl ListMut<'_, '_> {
 
 impl Editor<'_, '_> {
     /// Pushes elements onto a list. Returns its new length.
-    pub(crate) fn push<'e>(
+    pub(crate) fn push(
         &mut self,
         end: End,
-        elements: impl Iterator<Item = &'e [u8]>,
+        elements: impl Iterator<Item: AsRef<[u8]>>,
     ) -> Done<usize> {
         let list = self.members()?;
         let mut len = list.len();
-        let outermost = match end {
-            End::Left => list.range(0..1).next(),
-            End::Right => list.range_back(0..len).next(),
-        };
-        let mut last = outermost.map(|element| element.name().to_vec());
+        let outermost = list.nth(if end == End::Left { 0 } else { len.saturating_sub(1) });
+        let mut last = outermost.map(|element| Bytes::copied(element.name()));
         for element in elements {
             let used = last.as_deref().and_then(Place::parse).map_or(0, |place| place.number);
             let unique = self.transaction.unique_above(used.unsigned_abs());
             let writer = self.transaction.start.writer;
             let name = Place::pushed(last.as_deref(), writer, unique, end == End::Right);
             debug_assert!(last.is_none_or(|last| (name > last) == (end == End::Right)));
-            self.put(&name, element, None)?;
+            self.put(&name, element.as_ref(), None)?;
             last = Some(name);
             len += 1;
         }

@@ -34,7 +34,9 @@ pub(crate) fn narrow<S: Store>(
         let found = records.collection(marker.key, now);
         let mut seen = Tally::default();
         let mut others = Vec::new();
-        for (part, shown) in found.iter().flat_map(|found| found.entries()) {
+        for stored in found.iter().flat_map(|found| found.entries()) {
+            let part = stored.key();
+            let shown = stored.entry();
             let member = part.to_bytes();
             let mut is_beyond = false;
             table.store().entries(&member, &mut |entry| match is_seen(entry.dot) {

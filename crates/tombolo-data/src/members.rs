@@ -1,7 +1,6 @@
 //! The members of a hash, a set, a sorted set or a list, and the records of a stream, for reading.
 
-use crate::counter::as_integer;
-use crate::encoding::{CollectionType, Extents};
+use crate::encoding::{CollectionType, Extents, as_integer};
 use crate::meter::{LOOKUP, Meter, VISIT};
 use crate::records::ORDERED;
 use crate::records::{Collection, Member};
@@ -79,7 +78,7 @@ impl Members {
     /// The member with this name, unless its own expiry has passed.
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
-        self.visit(found.filter(|member| self.shows(*member))?)
+        self.visit(found.filter(|member| self.shows(member))?)
     }
 
     /// Charges work. Returns false if the meter has halted.
@@ -96,7 +95,7 @@ impl Members {
     }
 
     /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
-    pub fn shows(&self, member: Member<'_>) -> bool {
+    pub fn shows(&self, member: &Member<'_>) -> bool {
         member.is_visible(self.now)
     }
 
@@ -147,11 +146,30 @@ impl Members {
             sorted.sort_unstable_by_key(|member| member.position);
             // Integers share a position, and so do members that two islands have added.
             for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
-                equal.sort_by_cached_key(|member| (as_integer(member.name()), member.name()));
+                equal.sort_by_cached_key(|member| {
+                    (as_integer(member.name()), member.clone().into_name())
+                });
             }
         }
         let others = (!is_sorted).then(|| self.indexed(ranks.clone()));
         sorted.into_iter().take(ranks.end).skip(ranks.start).chain(others.into_iter().flatten())
+    }
+
+    /// Passes the values of the elements of a list with these ranks to `see`. That is faster than
+    /// [`Members::range`], which also unpacks their names.
+    pub fn values(&self, ranks: Range<usize>, mut see: impl FnMut(&[u8])) {
+        debug_assert_eq!(self.of, CollectionType::List, "other values may have increments");
+        let Some(found) = &self.found else { return };
+        found.values(ranks, &mut |value| {
+            let goes_on = self.charge(VISIT, value.len());
+            goes_on.then(|| see(value)).is_some()
+        });
+    }
+
+    /// The element of a list that has this rank.
+    #[inline]
+    pub(crate) fn nth(&self, rank: usize) -> Option<Member<'_>> {
+        self.visit(self.found.as_ref()?.nth(rank)?)
     }
 
     /// The members with these ranks in the store's index.
@@ -168,7 +186,7 @@ impl Members {
 
     /// All members in their order, without fields that have expired.
     pub fn iter(&self) -> impl Iterator<Item = Member<'_>> {
-        self.range(0..self.ranks()).filter(|member| self.shows(*member))
+        self.range(0..self.ranks()).filter(|member| self.shows(member))
     }
 
     /// The member that `dice` selects, if there is any. For a random one, pass a random number.
@@ -176,7 +194,7 @@ impl Members {
         let first =
             dice.checked_rem(self.ranks() as u64).filter(|_| self.charge(LOOKUP, 0))? as usize;
         let earlier = iter::once(0..first).flat_map(|ranks| self.indexed(ranks));
-        self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(*member))
+        self.indexed(first..self.ranks()).chain(earlier).find(|member| self.shows(member))
     }
 
     /// Continues a scan at `cursor`, or starts one at 0. Passes about `count` members to `see`, and
@@ -185,7 +203,7 @@ impl Members {
     pub fn scan(&self, cursor: u64, count: usize, mut see: impl FnMut(Member<'_>)) -> u64 {
         let Some(found) = &self.found else { return 0 };
         found.scan(cursor, count, &mut |member| {
-            if self.shows(member)
+            if self.shows(&member)
                 && let Some(member) = self.visit(member)
             {
                 see(member);

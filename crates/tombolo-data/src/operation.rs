@@ -276,7 +276,7 @@ impl Transaction<'_> {
                 let mut list = self.list_mut(key)?;
                 let elements = list.elements()?;
                 let found = elements.iter().find(|it| *it.value() == **element);
-                flag(found.map(|found| list.remove(found)).transpose()?.is_some())
+                flag(found.map(|found| list.remove(&found)).transpose()?.is_some())
             }
             of_stream => return self.edit_stream(key, of_stream).map(Some),
         };

@@ -185,7 +185,7 @@ fn of_watched(found: Option<&dyn Collection>) -> u64 {
     };
     let [groups, entries] =
         [Section::Groups, Section::Entries].map(|it| stream.count_below(&[it as u8]));
-    let runs = stream.range(0..groups).flat_map(|run| [run.name(), run.value()]);
+    let runs = stream.range(0..groups).flat_map(|run| [run.stored_name(), run.stored_value()]);
     // Never 0, as for a missing key: after a split a stream may have nothing but groups.
     runs.fold(1 + (stream.count() - entries) as u64, |hash, bytes| xxh3_64_with_seed(bytes, hash))
 }

@@ -1,6 +1,6 @@
 //! The interface by which the rules read a table. The store implements it.
 
-use crate::encoding::{CollectionType, Extents, Lifetime, PartKey, Tally};
+use crate::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
 use crate::error::TransactionError;
 use crate::time::ClockOffset;
 use crate::usage::Usage;
@@ -173,6 +173,12 @@ pub trait Collection: Send + Sync {
     /// The runs that the entries of a stream belong to.
     fn extents(&self) -> Cow<'_, Extents>;
 
+    /// The one member of [`Collection::range`] that has this rank.
+    fn nth(&self, rank: usize) -> Option<Member<'_>>;
+
+    /// Passes the values of a list's elements with these ranks to `see`, until it returns false.
+    fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool);
+
     /// The members with these ranks, from the first to the last.
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_>;
 
@@ -184,28 +190,28 @@ pub trait Collection: Send + Sync {
     fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64;
 
     /// The value that a member was set to, without its increments.
-    fn base(&self, name: &[u8]) -> Option<&[u8]>;
+    fn base(&self, name: &[u8]) -> Option<Bytes<'_>>;
 
     /// Returns true if a member has increments.
     fn has_sums(&self) -> bool;
 
-    /// Passes the name and the entry of each sum of a member to `see`, the oldest first, except
-    /// those that were reset. The sums of a counter belong to the empty name.
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>));
+    /// Passes each sum of a member to `see`, the oldest first, except those that were reset.
+    /// The sums of a counter belong to the empty name.
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>));
 
     /// The records with which a field that has expired at `now` would return: an increment, or the
     /// value below one, that was written concurrently with the expiry and outlives it.
-    fn remnants(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)>;
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
 
     /// The records that have expired at `now`, and still count for their field: a concurrent write
     /// keeps it alive. They would stop counting with its next write.
-    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)>;
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>>;
 
     /// The records of the members of all types.
-    fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_>;
+    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
 
     /// The records that readers do not see any more.
-    fn remains(&self) -> Box<dyn Iterator<Item = PartKey<'_>> + '_>;
+    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
 
     /// The writers of the stored records. `None` for a small collection, which keeps no tally.
     fn tally(&self) -> Option<&Tally>;
@@ -232,11 +238,59 @@ pub trait Collection: Send + Sync {
     ) -> Arc<dyn Collection>;
 }
 
+/// A record of a collection, with an event.
+#[derive(Clone, Debug)]
+pub struct Part<'a> {
+    role: Role,
+    key: &'a [u8],
+    name: Bytes<'a>,
+    version: EntryRef<'static>,
+    value: Option<Bytes<'a>>,
+}
+
+impl<'a> Part<'a> {
+    /// The record `name` of the collection `key`, with the event `version` and its `value`.
+    #[inline]
+    pub fn new(
+        role: Role,
+        key: &'a [u8],
+        name: Bytes<'a>,
+        version: EntryRef<'static>,
+        value: Option<Bytes<'a>>,
+    ) -> Part<'a> {
+        Part { role, key, name, version, value }
+    }
+
+    /// The role of the record in its collection.
+    #[inline]
+    pub fn role(&self) -> Role {
+        self.role
+    }
+
+    /// The key of the record.
+    #[inline]
+    pub fn key(&self) -> PartKey<'_> {
+        PartKey { role: self.role, key: self.key, name: &self.name }
+    }
+
+    /// The event.
+    #[inline]
+    pub fn entry(&self) -> EntryRef<'_> {
+        EntryRef { value: self.value.as_deref(), ..self.version }
+    }
+
+    /// The event without its value.
+    #[inline]
+    pub fn version(&self) -> EntryRef<'static> {
+        self.version
+    }
+}
+
 /// A member of a collection: a field with its value, a member with its score, or an element.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Member<'a> {
-    name: &'a [u8],
-    value: &'a [u8],
+    name: Bytes<'a>,
+    value: Bytes<'a>,
     pub(crate) expires: Option<Millis>,
     pub(crate) position: u64,
     /// The offset of the table's time. The store knows none: [`Members`](crate::Members) sets it.
@@ -244,42 +298,93 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// The member of a collection of the type `of` whose record has this name and shows `entry`.
+    /// The member of a collection of the type `of` whose record has this name and this value.
     #[inline]
-    pub fn new(of: CollectionType, name: &'a [u8], entry: EntryRef<'a>) -> Member<'a> {
-        let (position, value) = of.split(entry.value.unwrap_or_default());
-        Member { name, value, expires: entry.expires, position, offset: ClockOffset::NONE }
+    pub fn new(
+        of: CollectionType,
+        name: Bytes<'a>,
+        stored: Bytes<'a>,
+        expires: Option<Millis>,
+    ) -> Member<'a> {
+        if !of.has_positions() {
+            return Member::placed(name, 0, stored, expires);
+        }
+        let (position, value) = of.split(&stored);
+        let skipped = stored.len() - value.len();
+        Member::placed(name, position, stored.skipped(skipped), expires)
+    }
+
+    /// The member with this name, position and value.
+    #[inline]
+    pub fn placed(
+        name: Bytes<'a>,
+        position: u64,
+        value: Bytes<'a>,
+        expires: Option<Millis>,
+    ) -> Member<'a> {
+        Member { name, value, expires, position, offset: ClockOffset::NONE }
     }
 
     /// The field, or the member itself. For an element of a list, bytes that identify it.
     #[inline]
-    pub fn name(self) -> &'a [u8] {
-        self.name
+    pub fn name(&self) -> &[u8] {
+        &self.name
     }
 
     /// The value of a field, or the element of a list.
     #[inline]
-    pub fn value(self) -> &'a [u8] {
+    pub fn value(&self) -> &[u8] {
+        &self.value
+    }
+
+    /// Returns the name, which lasts as long as the collection.
+    #[inline]
+    pub fn into_name(self) -> Bytes<'a> {
+        self.name
+    }
+
+    /// Returns the value, which lasts as long as the collection.
+    #[inline]
+    pub fn into_value(self) -> Bytes<'a> {
         self.value
+    }
+
+    pub(crate) fn into_name_and_value(self) -> (Bytes<'a>, Bytes<'a>) {
+        (self.name, self.value)
+    }
+
+    /// The name of a stream's record that is no entry. A store keeps it as it is.
+    #[inline]
+    pub(crate) fn stored_name(&self) -> &'a [u8] {
+        self.name.lent().expect("only the names of entries are packed")
+    }
+
+    /// The value of a stream's record. A store keeps it as it is.
+    #[inline]
+    pub(crate) fn stored_value(&self) -> &'a [u8] {
+        self.value.lent().expect("no value of a stream is packed")
     }
 
     /// The score of a member of a sorted set.
     #[inline]
-    pub fn score(self) -> f64 {
-        self.value.try_into().map_or(0.0, f64::from_be_bytes)
+    pub fn score(&self) -> f64 {
+        self.value().try_into().map_or(0.0, f64::from_be_bytes)
     }
 
     /// The expiry of a field.
-    pub fn expires(self) -> Option<SystemTime> {
+    pub fn expires(&self) -> Option<SystemTime> {
         self.expires.map(|at| self.offset.shown(at))
     }
 
+    /// Returns true unless the member's own expiry has passed at `now`, a time of the table.
     #[inline]
-    pub(crate) fn with_offset(self, offset: ClockOffset) -> Member<'a> {
-        Member { offset, ..self }
+    pub fn is_visible(&self, now: Millis) -> bool {
+        self.expires.is_none_or(|at| now < at)
     }
 
-    pub(crate) fn is_visible(self, now: Millis) -> bool {
-        self.expires.is_none_or(|at| now < at)
+    #[inline]
+    pub(crate) fn with_offset(mut self, offset: ClockOffset) -> Member<'a> {
+        self.offset = offset;
+        self
     }
 }

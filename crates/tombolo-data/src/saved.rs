@@ -4,6 +4,7 @@
 //! several, in the order of its members. All times in a piece are cluster times.
 
 use crate::editor::Editor;
+use crate::encoding::Bytes;
 use crate::encoding::CollectionType;
 use crate::encoding::stream::is_name;
 use crate::encoding::stream::{RunId, copied, with_times};
@@ -65,10 +66,10 @@ enum Type {
 /// A field with its value and expiry, a member with its score, or an element, which has no name.
 #[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Item<'a> {
-    #[serde(serialize_with = "in_one")]
-    name: &'a [u8],
-    #[serde(borrow, serialize_with = "in_one")]
-    value: Cow<'a, [u8]>,
+    #[serde(borrow, with = "crate::bytes")]
+    name: Bytes<'a>,
+    #[serde(borrow, with = "crate::bytes")]
+    value: Bytes<'a>,
     expires: Option<u64>,
 }
 
@@ -114,17 +115,20 @@ impl Remaining {
     /// The members that have not expired, each with the rank after it.
     fn items(&self) -> impl Iterator<Item = (usize, Item<'_>)> {
         let ranked = (self.rank + 1..).zip(self.members.range(self.rank..self.members.ranks()));
-        let shown = ranked.filter(|(_, member)| self.members.shows(*member));
+        let shown = ranked.filter(|(_, member)| self.members.shows(member));
         shown.map(|(next, member)| (next, self.item(member)))
     }
 
     fn item<'m>(&self, member: Member<'m>) -> Item<'m> {
-        let name = if self.of == Type::List { &[] } else { member.name() };
-        let value = match self.of {
-            Type::Stream => with_times(name, member.value(), |at| member.offset.to_cluster(at)),
-            _ => member.value().into(),
-        };
-        Item { name, value, expires: millis(member.expires()) }
+        let expires = millis(member.expires());
+        let offset = member.offset;
+        let (name, mut value) = member.into_name_and_value();
+        if self.of == Type::Stream
+            && let Cow::Owned(converted) = with_times(&name, &value, |at| offset.to_cluster(at))
+        {
+            value = converted.into();
+        }
+        Item { name: if self.of == Type::List { Bytes::default() } else { name }, value, expires }
     }
 }
 
@@ -180,7 +184,7 @@ impl<'a> Piece<'a> {
         let is_valid = match &piece.content {
             Content::Missing | Content::String(_) => piece.is_first && piece.is_last,
             Content::Members(Type::SortedSet, items) => items.iter().all(|it| it.score().is_some()),
-            Content::Members(Type::Stream, items) => items.iter().all(|it| is_name(it.name)),
+            Content::Members(Type::Stream, items) => items.iter().all(|it| is_name(&it.name)),
             Content::Members(..) => true,
         };
         is_valid.then_some((piece, rest))
@@ -219,15 +223,16 @@ impl<'a> Piece<'a> {
         match of {
             Type::Hash => {
                 let mut hash = transaction.hash_mut(key)?;
-                items.try_for_each(|it| hash.insert(it.name, &it.value, time(it.expires)).map(drop))
+                items
+                    .try_for_each(|it| hash.insert(&it.name, &it.value, time(it.expires)).map(drop))
             }
             Type::Set => {
                 let mut set = transaction.set_mut(key)?;
-                items.try_for_each(|item| set.insert(item.name).map(drop))
+                items.try_for_each(|item| set.insert(&item.name).map(drop))
             }
             Type::SortedSet => {
                 let mut set = transaction.sorted_set_mut(key)?;
-                items.try_for_each(|it| set.insert(it.name, it.score().unwrap_or(0.0)).map(drop))
+                items.try_for_each(|it| set.insert(&it.name, it.score().unwrap_or(0.0)).map(drop))
             }
             Type::List => {
                 transaction.list_mut(key)?.push(End::Right, items.map(|it| &*it.value)).map(drop)
@@ -236,8 +241,8 @@ impl<'a> Piece<'a> {
                 let offset = transaction.offset();
                 let mut stream = Editor::open(transaction, key, CollectionType::Stream)?;
                 items.try_for_each(|item| {
-                    let stored = with_times(item.name, &item.value, |at| offset.to_table(at));
-                    let (name, value) = copied(item.name, &stored, RESTORED);
+                    let stored = with_times(&item.name, &item.value, |at| offset.to_table(at));
+                    let (name, value) = copied(&item.name, &stored, RESTORED);
                     stream.put(&name, &value, None)
                 })
             }
@@ -334,8 +339,8 @@ impl Comparison {
         let mut rank = remaining.rank;
         let mut held = remaining.items().inspect(|(next, _)| rank = *next);
         let is_restored = |item: &Item<'_>, held: Item<'_>| {
-            let (name, value) = copied(item.name, &item.value, RESTORED);
-            held.name == name && held.value == value
+            let (name, value) = copied(&item.name, &item.value, RESTORED);
+            *held.name == *name && *held.value == *value
         };
         let is_stream = piece.of() == Some(Type::Stream);
         let is_equal = saved.all(|item| {

@@ -27,7 +27,7 @@ impl<'a> Transaction<'a> {
 impl SortedSetMut<'_, '_> {
     /// Returns the score of a member.
     pub fn score(&mut self, member: &[u8]) -> Done<Option<f64>> {
-        Ok(self.0.get(member)?.map(Member::score))
+        Ok(self.0.get(member)?.as_ref().map(Member::score))
     }
 
     /// Sets the score of a member, and returns the one that it had. NaN is
@@ -53,7 +53,7 @@ impl SortedSetMut<'_, '_> {
             return self.insert(member, sum).map(|_| sum);
         }
         let score = self.0.add(member, Total::from(by))?;
-        Ok(score.try_into().map_or(sum, f64::from_be_bytes))
+        Ok((*score).try_into().map_or(sum, f64::from_be_bytes))
     }
 
     /// Removes a member. Returns true if it was there.

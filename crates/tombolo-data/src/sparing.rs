@@ -95,8 +95,10 @@ impl Transaction<'_> {
         let Some(found) = self.collection(key).filter(|it| it.of().is_some()) else {
             return Ok(());
         };
-        let mut parts = found.entries().map(|(part, _)| part).chain([PartKey::lifetime(key)]);
-        if parts.any(|part| self.spares(&part.to_bytes())) {
+        let mut parts = found.entries().map(|part| part.key().to_bytes());
+        if parts.any(|record| self.spares(&record))
+            || self.spares(&PartKey::lifetime(key).to_bytes())
+        {
             Err(TransactionError::Spared)
         } else {
             Ok(())

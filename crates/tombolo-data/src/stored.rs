@@ -30,7 +30,7 @@ pub fn fold(
         let mut is_set = false;
         records.read(key, now, &mut |_| is_set = true);
         let first = found.as_ref().and_then(|found| found.entries().next());
-        if is_set || first.is_none_or(|(first, _)| first != part) {
+        if is_set || first.is_none_or(|first| first.key() != part) {
             return;
         }
     }
@@ -46,8 +46,8 @@ pub fn fold(
 pub fn members(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, Entry)> {
     let found = records.collection(key, now);
     let entries = found.iter().flat_map(|found| found.entries());
-    let members = entries.filter(|(part, _)| part.role != Role::Member(CollectionType::Counter));
-    members.map(|(part, entry)| (part.to_bytes(), entry.to_entry())).collect()
+    let members = entries.filter(|part| part.role() != Role::Member(CollectionType::Counter));
+    members.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
 /// Writes a value from the conflict ledger to a record again, for `owner`. Without a value it

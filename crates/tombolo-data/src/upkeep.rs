@@ -116,10 +116,9 @@ impl<'k> Knowledge<'k> {
     }
 
     /// Returns the bytes of a record's key and values.
-    pub(crate) fn size(&self, part: PartKey<'_>) -> usize {
-        let record = part.to_bytes();
+    pub(crate) fn size(&self, record: &[u8]) -> usize {
         let mut size = record.len();
-        self.store.entries(&record, &mut |entry| size += entry.value.map_or(0, <[u8]>::len));
+        self.store.entries(record, &mut |entry| size += entry.value.map_or(0, <[u8]>::len));
         size
     }
 }
@@ -297,14 +296,16 @@ fn drop_losers(
     let has_string = transaction.record(found.key(), |entry| entry.is_some());
     // Drop nothing until every node has all records: one in transit could change the type.
     let is_settled = || {
-        let mut parts = found.entries().map(|(part, _)| part.to_bytes());
+        let mut parts = found.entries().map(|part| part.key().to_bytes());
         knowledge.is_stable(found.key()) && parts.all(|record| knowledge.is_stable(&record))
     };
     if !has_losers(found, has_string) || !is_settled() {
         return Ok(());
     }
     let shown = shown_type(found, has_string);
-    for (part, entry) in found.entries().filter(|(part, _)| part.role.of() != shown) {
+    for loser in found.entries().filter(|part| part.role().of() != shown) {
+        let part = loser.key();
+        let entry = loser.entry();
         transaction.remove_part(part, entry)?;
         // Sums mean nothing to a reader of the ledger.
         if !part.role.is_sum() {

@@ -150,8 +150,9 @@ fn show_counter<R>(
 ) -> R {
     let mut total = Total::default();
     let mut newest = base;
-    found.sums(&[], &mut |_, entry| {
-        total = total + Sum::total_in(entry.value);
+    found.sums(&[], &mut |sum| {
+        total = total + Sum::total_in(sum.entry().value);
+        let entry = sum.version();
         newest = newest.filter(|newest| newest.wins_over(&entry)).or(Some(entry));
     });
     let newest = newest.expect("a counter has a sum");

@@ -216,7 +216,22 @@ impl Writes {
     /// The same with the passing values: all that the commit writes.
     #[inline]
     pub(crate) fn steps(&self) -> impl Iterator<Item = (&[u8], &Write)> + Clone {
-        self.iter().flat_map(|(record, write)| write.steps(record, 0))
+        // By hand, because the commit makes several passes, and `flat_map` costs much more.
+        let mut all = self.iter();
+        let mut held = None;
+        std::iter::from_fn(move || {
+            held.take().or_else(|| {
+                let (record, write) = all.next()?;
+                held = write.passing.is_some().then_some((record, write));
+                Some((record, write.passing.as_deref().unwrap_or(write)))
+            })
+        })
+    }
+
+    /// Number of the [`Writes::steps`].
+    #[inline]
+    pub(crate) fn count(&self) -> usize {
+        self.records.iter().map(|(_, write)| 1 + usize::from(write.passing.is_some())).sum()
     }
 
     /// The steps of the present attempt, in the order in which they were made.

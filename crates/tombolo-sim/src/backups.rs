@@ -69,8 +69,7 @@ fn begin(writer: &mut SimWriter<'_>) -> Backup {
     transaction.for_each_key(|key| keys.push(key.into()));
     let mut read = |key: Vec<u8>| (key.clone(), transaction.value(&key, |it| pieces(&key, it)));
     let shown = keys.into_iter().map(&mut read).collect();
-    let clock = writer.table.last_stamp();
-    let capture = writer.table.store_mut().shipped.capture(Grain::Keys, clock, usize::MAX);
+    let capture = writer.table.store_mut().shipped.capture(Grain::Keys, usize::MAX);
     Backup { capture, at: millis_at(transaction.now()), saved: Vec::new(), shown }
 }
 

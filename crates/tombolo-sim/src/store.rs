@@ -3,7 +3,7 @@
 use std::borrow::{Borrow, BorrowMut};
 use std::collections::BTreeSet;
 use tombolo_core::{
-    BTreeStore, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
+    BTreeStore, Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
 use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
@@ -62,6 +62,18 @@ impl Store for SimStore {
         self.changes += 1;
     }
 
+    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        let mut expected = Vec::new();
+        self.reference.overwrite(key, new, &mut |entry| expected.push(entry.to_entry()));
+        self.shipped.overwrite(key, new, &mut |entry| {
+            let at = expected.iter().position(|it| it.as_ref() == entry);
+            expected.swap_remove(at.expect("the store passes each entry that it had once"));
+            see(entry);
+        });
+        assert!(expected.is_empty(), "the store passes all entries that it overwrites");
+        self.changes += 1;
+    }
+
     fn begin(&mut self) {
         self.shipped.begin();
     }
@@ -70,12 +82,16 @@ impl Store for SimStore {
         self.shipped.commit();
     }
 
-    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {
+    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
         if self.walks_shipped {
             self.shipped.walk(from, see)
         } else {
             self.reference.walk(from, see)
         }
+    }
+
+    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, previous: &[u8]) -> usize {
+        self.shipped.size_of(key, entry, previous)
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {

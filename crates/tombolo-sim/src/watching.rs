@@ -8,7 +8,7 @@ use crate::watcher::{Wanted, Watcher};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
-use tombolo_core::{ChangeKind, Kind, TableId};
+use tombolo_core::{ChangeKind, Cursor, Kind, TableId};
 
 /// Number of watchers in a schedule.
 const WATCHERS: usize = 5;
@@ -127,14 +127,14 @@ impl Watcher {
         // and none is missed.
         let head = me.look(self.table, |t| t.watch());
         self.cursor = head.map(|head| (me.incarnation, head));
-        self.unread = head.map(|_| 0);
+        self.unread = head.map(|_| Cursor::START);
         false
     }
 
     fn read(&mut self, world: &World, process: usize) -> bool {
         let mut keys: BTreeSet<Box<[u8]>> = BTreeSet::new();
         world.procs[process].look(self.table, |t| {
-            self.unread = t.store().walk(self.unread.unwrap_or(0), &mut |key, _| {
+            self.unread = t.store().walk(&self.unread.take().unwrap_or_default(), &mut |key, _| {
                 keys.insert(key.into());
             });
         });

@@ -2,28 +2,28 @@
 //!
 //! A capture walks the keys in the order of their positions. Before the writer first changes a key
 //! that the walk has not passed, it hands the key's content to the capture, and the walk skips that
-//! key. So the capture yields each key once, unchanged. Records, pages and indexes are immutable
-//! and shared, so nothing is copied.
+//! key. So the capture yields each key once, unchanged. Records and pages are shared, so nothing is
+//! copied until the writer changes a page that the capture still has.
 //!
 //! The walk needs no lock of the table: a key that it reads has not changed, and cannot change
-//! while the walk holds the capture's lock. That lock comes before the index of collections.
+//! while the walk holds the capture's lock. That lock comes before those of large collections.
 
-use crate::collections::Collection;
-use crate::page::Page;
+use crate::collections::{Collection, Parts, Stored};
 use crate::record::Record;
 use crate::records::Records;
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tombolo_core::{EntryRef, Millis, Stamp};
+use tombolo_core::{EntryRef, Millis};
 use tombolo_data::encoding::{PartKey, RESERVED};
 use tombolo_data::time::ClockOffset;
-use tombolo_data::{Collection as _, Value, stored};
+use tombolo_data::{Value, stored};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The position behind all keys.
 const END: u128 = 1 << 64;
 
-/// Number of pages, and of indexes, after which a step of the walk ends.
+/// Number of collections after which a step of the walk ends.
 const STEP: usize = 256;
 
 /// Bytes of records after which a step of the walk ends.
@@ -46,38 +46,54 @@ pub enum Grain {
 pub struct Overrun;
 
 /// The content of one key at the moment of a capture.
-#[derive(Default)]
 pub struct Captured {
     record: Option<Record>,
-    page: Option<Record>,
-    index: Option<Arc<Collection>>,
+    collection: Option<Stored>,
 }
 
 impl Captured {
     /// The key. `None` if it held nothing.
     fn key(&self) -> Option<&[u8]> {
-        let record = self.record.as_ref().or(self.page.as_ref());
-        record.map(Record::key).or_else(|| Some(self.index.as_ref()?.key()))
+        self.record
+            .as_ref()
+            .map(Record::key)
+            .or_else(|| Some(self.collection.as_ref()?.record()?.key()))
     }
 
     /// Adds another part of the same key's content.
     fn add(&mut self, other: Captured) {
         self.record = self.record.take().or(other.record);
-        self.page = self.page.take().or(other.page);
-        self.index = self.index.take().or(other.index);
+        self.collection = self.collection.take().or(other.collection);
     }
 
-    /// Bytes that the content keeps from being freed, without the members of an index.
+    /// Bytes that the content keeps from being freed, without the pages of a large collection.
     fn size(&self) -> usize {
-        OVERHEAD + self.record.iter().chain(&self.page).map(Record::size).sum::<usize>()
+        let collection = self.collection.as_ref().and_then(Stored::record);
+        OVERHEAD + self.record.iter().chain(collection).map(Record::size).sum::<usize>()
     }
 
-    /// Passes the key of each record to `see`, with all its entries.
-    pub(crate) fn for_each(&self, mut see: impl FnMut(&[u8], &[EntryRef<'_>])) {
-        if let Some(record) = &self.record {
+    /// Passes the keys of some records to `see`, each with all its entries: first the string, then
+    /// those of the collection that follow the record `after`. Returns the last, if more may
+    /// follow.
+    pub(crate) fn step(
+        &self,
+        after: Option<&[u8]>,
+        mut see: impl FnMut(&[u8], &[EntryRef<'_>]),
+    ) -> Option<Box<[u8]>> {
+        if let Some(record) = self.record.as_ref().filter(|_| after.is_none()) {
             see(record.key(), &record.events().iter().map(Record::entry).collect::<Vec<_>>());
         }
-        self.page.iter().for_each(|page| Page::of(page).for_each(&mut see));
+        let mut records = 0;
+        let mut bytes = 0;
+        self.collection.as_ref()?.walk(Parts::All, after.and_then(PartKey::parse), |key, events| {
+            let entries: Vec<_> = events.iter().map(|event| event.entry()).collect();
+            see(key, &entries);
+            records += 1;
+            bytes +=
+                key.len() + entries.iter().flat_map(|it| it.value).map(<[u8]>::len).sum::<usize>();
+            let goes_on = records < STEP && bytes < STEP_BYTES;
+            if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })
     }
 }
 
@@ -102,10 +118,8 @@ struct Progress {
     ready: VecDeque<(Captured, usize)>,
     /// Bytes of the content that the writer has handed over.
     queued: usize,
-    /// Bytes of replaced members, which the indexes that the reader has not finished may keep.
+    /// Bytes of replaced pages, which the collections that the reader has not finished may keep.
     pinned: usize,
-    /// The table's clock at the moment. No record of the capture has a later stamp.
-    clock: Stamp,
     /// Limit of the bytes that the capture holds.
     room: usize,
     is_overrun: bool,
@@ -154,15 +168,15 @@ impl Capture {
         };
         let Some(key) = captured.key() else { return };
         let mut collection = None;
-        if self.grain == Grain::Keys {
-            let packed = captured.page.clone().and_then(|page| Collection::of_page(page, || now));
-            let indexed = || Some(Collection::at(captured.index.clone()?, now));
-            collection = packed
-                .map(Arc::new)
-                .or_else(indexed)
-                .map(|found| found.without_expired_hash(now) as _);
-        } else if let Some(page) = &captured.page {
-            look.show_page(page, |key, entry| show(key, Some(entry), None));
+        match &captured.collection {
+            Some(stored) if self.grain == Grain::Keys => {
+                collection = Collection::captured(stored.clone(), now).map(|it| Arc::new(it) as _);
+            }
+            Some(stored) => drop(stored.walk(Parts::All, None, |key, events| {
+                look.show_part(key, events, |entry| show(key, Some(entry), None));
+                ControlFlow::Continue(())
+            })),
+            None => {}
         }
         look.show(key, captured.record.as_ref(), |string| show(key, string, collection));
     }
@@ -198,18 +212,8 @@ impl Progress {
         }
     }
 
-    /// Takes what a change of `record` would destroy.
-    fn keep(&mut self, records: &Records, record: &[u8]) {
-        let part = PartKey::parse(record);
-        if let Some(part) = part {
-            self.keep_key(records, part.key);
-        }
-        if part.is_none() || self.grain == Grain::Records {
-            self.keep_key(records, record);
-        } else if let Some(member) = records.map.pin().get(record) {
-            let is_captured = member.events().iter().any(|it| it.entry().stamp <= self.clock);
-            self.pinned += if is_captured { member.size() } else { 0 };
-        }
+    /// Fails the capture if it holds more than it may.
+    fn check_room(&mut self) {
         if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.room {
             self.is_overrun = true;
             self.changed.clear();
@@ -218,16 +222,19 @@ impl Progress {
     }
 
     /// Queues the content of `key`, unless the reader has it or will get it already.
-    fn keep_key(&mut self, records: &Records, key: &[u8]) {
+    fn keep(&mut self, records: &Records, key: &[u8]) {
         let position = records.map.position(key);
-        debug_assert_eq!(position, records.pages.position(key), "both maps have one order");
+        debug_assert_eq!(
+            position,
+            records.collections.map.position(key),
+            "both maps have one order"
+        );
         if u128::from(position) < self.passed || !self.changed.insert((position, xxh3_64(key))) {
             return;
         }
         let captured = Captured {
             record: records.map.pin().get(key).as_deref().cloned(),
-            page: records.pages.pin().get(key).as_deref().cloned(),
-            index: (self.grain == Grain::Keys).then(|| records.collections.index(key)).flatten(),
+            collection: records.collections.stored(key),
         };
         if captured.key().is_some() {
             let size = captured.size();
@@ -237,7 +244,7 @@ impl Progress {
     }
 }
 
-/// Finds some records, pages and indexes from the position `from` on, each by itself. Also returns
+/// Finds some records and collections from the position `from` on, each by itself. Also returns
 /// the position before which none is missing.
 fn find(records: &Records, grain: Grain, from: u64) -> (Vec<(u64, Captured)>, u128) {
     let map = records.map.pin();
@@ -246,26 +253,22 @@ fn find(records: &Records, grain: Grain, from: u64) -> (Vec<(u64, Captured)>, u1
     let wanted = |record: &Record| grain == Grain::Records || !record.key().starts_with(&RESERVED);
     let mut found = Vec::new();
     for (position, record) in step.items.filter(|(_, record)| wanted(record)) {
-        found.push((position, Captured { record: Some(record.clone()), ..Captured::default() }));
+        found.push((position, Captured { record: Some(record.clone()), collection: None }));
     }
-    let pages = records.pages.pin();
+    let pages = records.collections.map.pin();
     let enough = found.len() + STEP;
     let mut next = u128::from(from);
     while next < end && found.len() < enough {
         let step = pages.step(next as u64);
         for (position, page) in step.items {
-            found.push((position, Captured { page: Some(page.clone()), ..Captured::default() }));
+            found.push((
+                position,
+                Captured { record: None, collection: Some(Stored::shown(&page)) },
+            ));
         }
         next = step.next.map_or(END, u128::from);
     }
-    let last = (end.min(next) - 1) as u64;
-    if grain == Grain::Records {
-        return (found, u128::from(last) + 1);
-    }
-    let reached = records.collections.indexes(from..=last, STEP, |position, index| {
-        found.push((position, Captured { index: Some(index), ..Captured::default() }));
-    });
-    (found, u128::from(reached) + 1)
+    (found, end.min(next))
 }
 
 fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
@@ -278,13 +281,7 @@ pub(crate) struct Captures(Vec<Weak<Mutex<Progress>>>);
 
 impl Captures {
     /// Begins a capture of `records` as they are now.
-    pub(crate) fn begin(
-        &mut self,
-        records: &Arc<Records>,
-        grain: Grain,
-        clock: Stamp,
-        room: usize,
-    ) -> Capture {
+    pub(crate) fn begin(&mut self, records: &Arc<Records>, grain: Grain, room: usize) -> Capture {
         let progress = Arc::new(Mutex::new(Progress {
             grain,
             passed: 0,
@@ -292,7 +289,6 @@ impl Captures {
             ready: VecDeque::new(),
             queued: 0,
             pinned: 0,
-            clock,
             room,
             is_overrun: false,
         }));
@@ -301,14 +297,26 @@ impl Captures {
         Capture { records: Arc::clone(records), grain, progress }
     }
 
-    /// Hands to each capture what a change of `record` would destroy. Call this before the change,
-    /// and without the lock of the index of collections.
+    /// Hands to each capture what a change under `key` would destroy. Call this before the change,
+    /// and without the lock of a collection.
     #[inline]
-    pub(crate) fn keep(&self, records: &Records, record: &[u8]) {
+    pub(crate) fn keep(&self, records: &Records, key: &[u8]) {
+        self.each(|progress| progress.keep(records, key));
+    }
+
+    /// Counts `bytes` of pages that were replaced while others had them.
+    #[inline]
+    pub(crate) fn pin(&self, bytes: usize) {
+        self.each(|progress| progress.pinned += bytes);
+    }
+
+    #[inline]
+    fn each(&self, mut change: impl FnMut(&mut Progress)) {
         for progress in self.0.iter().filter_map(Weak::upgrade) {
             let mut progress = lock(&progress);
             if !progress.is_overrun {
-                progress.keep(records, record);
+                change(&mut progress);
+                progress.check_room();
             }
         }
     }

@@ -7,8 +7,8 @@
 //! Records are stored in a hash map with [`SHARDS`] shards. The shards allow walks over the table
 //! in short steps, and let a growing table move to larger arrays one shard at a time. A table
 //! opened with [`Order::Ordered`] also has an index of its keys, which only changes when a key is
-//! added or removed. Members of [`Collections`] are records too. Those of a small collection lie
-//! together in one allocation. A [`Capture`] reads a table as it was at one moment.
+//! added or removed. Members of [`Collections`] are records too, which lie packed in pages. A
+//! [`Capture`] reads a table as it was at one moment.
 //!
 //! Types that show a record to users, such as [`Sibling`], are here and not in the core, because
 //! their times are `SystemTime` and the core is `no_std`.
@@ -37,7 +37,7 @@ mod visits;
 mod walk;
 
 pub use capture::{Capture, Captured, Grain, Overrun};
-pub use collections::{Collection, Collections};
+pub use collections::{Collection, Collections, Parts};
 pub use heap::{
     Compaction, CountedSystem, allocated_by_thread, allocated_elsewhere, allocated_records,
     set_room, trim_elsewhere, unallocated,

@@ -1,9 +1,9 @@
 //! The read handle of a table.
 
-use crate::collections::Collections;
+use crate::collections::{Collections, Parts, Stored};
 use crate::kept::Kept;
 use crate::map::TOUCHED;
-use crate::map::{MEMBERS, UNWALKED_BITS};
+use crate::map::{POSITIONS, UNWALKED_BITS};
 use crate::record::Record;
 use crate::records::Records;
 use crate::view::View;
@@ -13,8 +13,8 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{EntryRef, Incarnation, Millis};
-use tombolo_data::encoding::PartKey;
+use tombolo_core::{Cursor, EntryRef, Incarnation, Millis};
+use tombolo_data::encoding::{PartKey, RESERVED};
 
 /// Number of keys of a range that are looked up in parallel.
 const BATCH: usize = 8;
@@ -22,7 +22,7 @@ const BATCH: usize = 8;
 /// Number of invisible keys after which one call of a scan returns.
 const UNSEEN: usize = 4_096;
 
-/// The read handle of a table. Reads take no lock and never wait.
+/// The read handle of a table. Reads take no lock, except for a short one of a large collection.
 ///
 /// A reader sees at most one entry per key: the one that the table's [`View`] makes of the visible
 /// siblings. An entry is visible if it has a value, has not expired at `now`, and its owner is not
@@ -75,7 +75,7 @@ impl Reader {
         now: impl Fn() -> Millis,
         look: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
-        if let Some(record) = self.in_page(key) {
+        if let Some(record) = self.records.part(key) {
             return self.records.lens.look(now).show(key, Some(&record), look);
         }
         self.read_plain(key, now, look)
@@ -97,19 +97,13 @@ impl Reader {
 
     /// The visible entry of `key`, as a record that outlives the read.
     pub fn get(&self, key: &[u8], now: impl Fn() -> Millis) -> Option<Kept> {
-        if let Some(record) = self.in_page(key) {
+        if let Some(record) = self.records.part(key) {
             return self.records.lens.look(now).take(key, &record);
         }
         let pin = self.records.map.pin();
         let record = pin.get(key);
         self.note_use_of_record(record.as_deref());
         self.records.lens.look(now).take(key, &*record?)
-    }
-
-    /// A copy of the record of `key`, if it is a member of a small collection.
-    #[inline]
-    fn in_page(&self, key: &[u8]) -> Option<Record> {
-        self.records.collections.record_in_page(PartKey::parse(key)?)
     }
 
     /// Memory use of all values in bytes, including keys and per-record overhead.
@@ -143,7 +137,7 @@ impl Reader {
     /// The visible siblings of `key`, newest last. There are several if writes were concurrent and
     /// no later write has replaced them.
     pub fn siblings(&self, key: &[u8], now: Millis) -> Vec<Kept> {
-        if let Some(record) = self.in_page(key) {
+        if let Some(record) = self.records.part(key) {
             return self.records.lens.look(|| now).siblings(&record);
         }
         let pin = self.records.map.pin();
@@ -154,7 +148,7 @@ impl Reader {
     /// Prefetches the records of several keys, so that reading them is fast and a table's lock is
     /// held for a shorter time. For some dozens of keys this takes little longer than for one.
     pub fn touch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        if self.collections().packed() == 0 {
+        if self.collections().is_empty() {
             return self.records.map.pin().touch(keys);
         }
         let mut keys = keys.into_iter().peekable();
@@ -162,9 +156,9 @@ impl Reader {
         while keys.peek().is_some() {
             let count = some.iter_mut().zip(&mut keys).map(|(place, key)| *place = key).count();
             let some = some[..count].iter().copied();
-            self.records.map.pin().touch(some.clone());
+            self.records.map.pin().touch(some.clone().filter(|key| !key.starts_with(&RESERVED)));
             let collection = |key| PartKey::parse(key).map_or(key, |part| part.key);
-            self.records.pages.pin().touch(some.map(collection));
+            self.collections().map.pin().touch(some.map(collection));
         }
     }
 
@@ -182,11 +176,15 @@ impl Reader {
     }
 
     /// Passes every visible key to `see`, in no particular order. A key that stays throughout is
-    /// passed exactly once; perhaps twice if it is a member of a collection that meanwhile outgrows
-    /// its page. Keys that are added or removed meanwhile may be missing.
+    /// passed exactly once. Keys that are added or removed meanwhile may be missing.
     pub fn for_each(&self, now: Millis, mut see: impl FnMut(&[u8], EntryRef<'_>)) {
         let look = self.records.lens.look(|| now);
-        walk::each(&self.records.pages, |page| look.show_page(page, &mut see));
+        walk::each(&self.collections().map, |found| {
+            Stored::shown(found).walk(Parts::All, None, |key, events| {
+                look.show_part(key, events, |entry| see(key, entry));
+                ControlFlow::Continue(())
+            });
+        });
         walk::each(&self.records.map, |record| {
             look.show(record.key(), Some(record), |entry| {
                 entry.into_iter().for_each(|entry| see(record.key(), entry));
@@ -207,48 +205,80 @@ impl Reader {
         mut see: impl FnMut(&[u8], EntryRef<'_>),
     ) -> u64 {
         let mut left = at_least;
-        self.scan_while(cursor, now, |key, entry| {
+        self.scan_while(cursor, Parts::All, now, |key, entry| {
             see(key, entry);
             left = left.saturating_sub(1);
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
     }
 
-    /// Like [`scan`](Reader::scan), but continues until `see` breaks. Keys with the same
-    /// cursor, which practically never occur, are still passed together.
+    /// Like [`scan`](Reader::scan), but continues until `see` breaks. Keys with the same cursor are
+    /// still passed together. Among them are all `parts` of one collection.
     pub fn scan_while(
         &self,
         cursor: u64,
+        parts: Parts,
+        now: Millis,
+        see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) -> u64 {
+        // The lowest bit of a cursor says that the scan is past the collections.
+        let from = Cursor::at((cursor >> 1) | ((cursor & 1) * walk::RECORDS));
+        let next = self.scan_from(&from, parts, false, now, see);
+        next.map_or(0, |next| next.place << 1 | u64::from(next.place >= walk::RECORDS))
+    }
+
+    /// Continues a scan of all visible records until `see` breaks, also within a collection.
+    /// Returns the cursor at which to go on, or `None` at the end.
+    pub fn resume(
+        &self,
+        from: &Cursor,
+        now: Millis,
+        see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) -> Option<Cursor> {
+        self.scan_from(from, Parts::All, true, now, see)
+    }
+
+    fn scan_from(
+        &self,
+        from: &Cursor,
+        parts: Parts,
+        stops_within: bool,
         now: Millis,
         mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> u64 {
+    ) -> Option<Cursor> {
         let look = self.records.lens.look(|| now);
         let mut enough = false;
-        let mut from = cursor >> 1;
-        // The lowest bit of a cursor says that the scan is past the pages.
-        if cursor & 1 == 0 {
-            let mut passed = 0;
-            from = walk::scan(&self.records.pages, from, |page| {
-                look.show_page(page, |key, entry| enough |= see(key, entry).is_break());
-                passed += 1;
-                enough || passed >= UNSEEN
-            });
-            if from > 0 {
-                return from << 1;
-            }
-            if enough {
-                return 1;
-            }
-        }
         let mut unseen = 0;
-        let next = walk::scan(&self.records.map, from, |record| {
+        let mut place = from.place;
+        if place < walk::RECORDS {
+            let next = walk::collections(&self.collections().map, from, |found, after| {
+                let last = Stored::shown(found).walk(parts, after, |key, events| {
+                    look.show_part(key, events, |entry| enough |= see(key, entry).is_break());
+                    unseen += 1;
+                    enough |= unseen >= UNSEEN;
+                    if enough && stops_within {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                });
+                unseen += 1;
+                enough |= unseen >= UNSEEN;
+                if enough { ControlFlow::Break(last) } else { ControlFlow::Continue(()) }
+            });
+            if enough {
+                return Some(next);
+            }
+            place = next.place;
+        }
+        let next = walk::scan(&self.records.map, place - walk::RECORDS, |record| {
             look.show(record.key(), Some(record), |entry| match entry {
                 Some(entry) => enough |= see(record.key(), entry).is_break(),
                 None => unseen += 1,
             });
             enough || unseen >= UNSEEN
         });
-        if next == 0 { 0 } else { next << 1 | 1 }
+        (next > 0).then(|| Cursor::at(walk::RECORDS + next))
     }
 
     /// Continues a scan of the visible records that belong to no collection. Passes the keys of
@@ -265,9 +295,6 @@ impl Reader {
         let mut unseen = 0;
         let next = walk::scan(&self.records.map, cursor, |record| {
             let key = record.key();
-            if PartKey::parse(key).is_some() {
-                return true;
-            }
             if look.show(key, Some(record), |it| it.is_some()) {
                 see(key);
                 seen += 1;
@@ -276,7 +303,7 @@ impl Reader {
             }
             seen >= count || unseen >= UNSEEN
         });
-        if next < MEMBERS >> UNWALKED_BITS { next } else { 0 }
+        if next < POSITIONS >> UNWALKED_BITS { next } else { 0 }
     }
 
     /// The cursor at which a scan of strings or of collections meets `key`.
@@ -291,15 +318,18 @@ impl Reader {
         let pick = |record: &Record| {
             look.show(record.key(), Some(record), |entry| entry.map(|_| record.key().into()))
         };
-        let in_page = |page: &Record| {
-            let mut found = None;
-            look.show_page(page, |key, _| found = Some(key.into()));
-            found
+        let in_collection = |found: &Record| {
+            let mut first = None;
+            Stored::shown(found).walk(Parts::All, None, |key, events| {
+                look.show_part(key, events, |_| first = Some(key.into()));
+                if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            first
         };
-        let dice = dice % MEMBERS;
+        let dice = dice % POSITIONS;
         // Apply the view only to the selected record, and move on to the next if the view hides it.
         let found = self.records.map.any(dice, |record| look.sees_any(record), pick);
-        found.or_else(|| self.records.pages.any(dice, |_| true, in_page))
+        found.or_else(|| self.collections().map.any(dice, |_| true, in_collection))
     }
 }
 
@@ -364,7 +394,9 @@ impl Ordered<'_> {
             // key.
             pin.touch(batch.keys());
             for key in batch.keys() {
-                look.show(key, pin.get(key).as_deref(), |entry| match entry {
+                let part = self.records.part(key);
+                let plain = pin.get(key);
+                look.show(key, part.as_ref().or(plain.as_deref()), |entry| match entry {
                     Some(entry) => see(key, entry),
                     None => ControlFlow::Continue(()),
                 })?;

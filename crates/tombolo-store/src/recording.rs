@@ -1,6 +1,6 @@
 //! Recordings: the messages of a snapshot, made from a capture.
 
-use crate::capture::{Capture, Grain, Overrun};
+use crate::capture::{Capture, Captured, Grain, Overrun};
 use crate::store::ConcurrentStore;
 use std::borrow::BorrowMut;
 use std::collections::VecDeque;
@@ -12,6 +12,8 @@ use tombolo_core::{Chunk, ChunkKey, EntryRef, Incarnation, Store, SyncBody, Tabl
 pub struct Recording {
     opening: std::vec::IntoIter<SyncBody>,
     capture: Capture,
+    /// The key that is being read, and the last of its records so far.
+    open: Option<(Captured, Option<Box<[u8]>>)>,
     /// Entries that the capture has yielded, and that no chunk holds yet.
     keys: VecDeque<ChunkKey>,
     chunk_bytes: usize,
@@ -31,10 +33,10 @@ impl Recording {
         S: Store + BorrowMut<ConcurrentStore>,
     {
         let (opening, closing) = table.record();
-        let clock = table.last_stamp();
         Recording {
             opening: opening.into_iter(),
-            capture: table.store_mut().borrow_mut().capture(Grain::Records, clock, room),
+            capture: table.store_mut().borrow_mut().capture(Grain::Records, room),
+            open: None,
             keys: VecDeque::new(),
             chunk_bytes: table.limits().chunk_bytes,
             closing: Some(closing),
@@ -51,10 +53,14 @@ impl Recording {
 
     /// Returns the next entry of the table.
     fn next_key(&mut self) -> Result<Option<ChunkKey>, Overrun> {
-        if self.keys.is_empty()
-            && let Some(captured) = self.capture.next()
-        {
-            captured?.for_each(|key, entries| self.keys.extend(one_by_one(key, entries)));
+        while self.keys.is_empty() {
+            if self.open.is_none() {
+                self.open = self.capture.next().transpose()?.map(|captured| (captured, None));
+            }
+            let Some((captured, after)) = self.open.take() else { break };
+            let add =
+                |key: &[u8], entries: &[EntryRef<'_>]| self.keys.extend(one_by_one(key, entries));
+            self.open = captured.step(after.as_deref(), add).map(|last| (captured, Some(last)));
         }
         Ok(self.keys.pop_front())
     }

@@ -8,13 +8,12 @@ use crate::uses::Uses;
 use crate::view::Lens;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use tombolo_data::encoding::PartKey;
 
 /// The memory of one table, shared by both ends.
 pub struct Records {
-    /// The records that are by themselves.
+    /// The records that belong to no collection.
     pub(crate) map: Arc<Map<Record>>,
-    /// The small collections, by their keys. An ordered table has none: its ranges need records.
-    pub(crate) pages: Arc<Map<Record>>,
     /// The keys of an ordered table that hold a value. Without tombstones, a range does not have to
     /// pass millions of them. A key is added after its first value, and removed after its last. So
     /// a key that holds a value all the time is always found.
@@ -25,7 +24,7 @@ pub struct Records {
     pub(crate) bytes: AtomicUsize,
     /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
     pub(crate) strings: AtomicUsize,
-    /// Sequence lock of single changes: increased before and after each of a record or a page.
+    /// Sequence lock of single changes: increased before and after each of a record.
     pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
@@ -35,6 +34,12 @@ pub struct Records {
 }
 
 impl Records {
+    /// A copy of the record of `key`, if that belongs to a collection.
+    #[inline]
+    pub(crate) fn part(&self, key: &[u8]) -> Option<Record> {
+        self.collections.record(key, PartKey::parse(key)?)
+    }
+
     /// Notes the beginning or the end of a change. Only the writer calls this. The changes of a
     /// batch are hidden until it counts as a whole, so they need not disturb readers.
     #[inline]

@@ -1,6 +1,6 @@
 //! The reader's part in eviction: it notes uses, and samples keys.
 
-use crate::map::MEMBERS;
+use crate::map::POSITIONS;
 use crate::reader::Reader;
 use crate::record::Record;
 use crate::uses::{LEVEL, dice, used_again};
@@ -10,7 +10,7 @@ use tombolo_core::Millis;
 use tombolo_data::{PLACES, Sampled, Usage};
 
 /// Number of positions of a map for each place of a sample.
-const POSITIONS: u64 = MEMBERS / PLACES;
+const WIDTH: u64 = POSITIONS / PLACES;
 
 /// Number of records without a value after which a sample ends early.
 const UNSEEN: usize = 4_096;
@@ -62,14 +62,12 @@ impl Reader {
     pub(crate) fn change_usage(&self, hash: u64, change: impl Fn(Usage) -> Usage) -> Option<Usage> {
         let records = &self.records;
         let is_meant = |key: &[u8]| records.map.hash(key) | LEVEL == hash | LEVEL;
-        let [string, page] = [&records.map, &records.pages].map(|map| {
+        let [string, page] = [&records.map, &records.collections.map].map(|map| {
             let pin = map.pin();
             let record = pin.find(hash, |record| is_meant(record.key()))?;
             Some(record.change_usage(&change))
         });
-        let position = records.map.position_of_hash(hash);
-        let spread = records.collections.spread_between(position & !LEVEL, position | LEVEL);
-        spread.iter().map(|found| found.change_usage(&change)).chain(string).chain(page).max()
+        string.max(page)
     }
 
     /// Does what [`tombolo_data::Records::sample`] describes.
@@ -81,8 +79,8 @@ impl Reader {
         see: &mut dyn FnMut(Sampled<'_>),
     ) -> u64 {
         let look = self.records.lens.look(|| now).without_asking();
-        let first = places.start * POSITIONS;
-        let mut end = places.end * POSITIONS;
+        let first = places.start * WIDTH;
+        let mut end = places.end * WIDTH;
         let mut unseen = 0;
         let mut from = first;
         while from < end && self.strings() > 0 {
@@ -105,12 +103,12 @@ impl Reader {
             }
             from = step.next.unwrap_or(end);
             if unseen >= UNSEEN {
-                end = end.min(from.next_multiple_of(POSITIONS));
+                end = end.min(from.next_multiple_of(WIDTH));
             }
         }
         for found in self.records.collections.between(first, end - 1, now) {
             see(found.sampled(age));
         }
-        end / POSITIONS
+        end / WIDTH
     }
 }

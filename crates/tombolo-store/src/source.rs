@@ -32,7 +32,7 @@ impl data::Records for Reader {
 
     #[inline]
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn data::Collection>> {
-        Some(self.collections().get(key, || now)?.without_expired_hash(now))
+        Some(Arc::new(self.collections().get(key, now)?))
     }
 
     fn new_collection(&self, key: &[u8]) -> Arc<dyn data::Collection> {
@@ -62,7 +62,7 @@ impl data::Records for Reader {
         count: usize,
         see: &mut dyn FnMut(&dyn data::Collection),
     ) -> u64 {
-        self.collections().scan(cursor, count, |found| see(&**found))
+        self.collections().scan(cursor, count, |found| see(found))
     }
 
     fn cursor_of(&self, key: &[u8]) -> u64 {

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use tombolo_data::Usage;
 
 /// Number of keys whose uses are kept until they are taken. Further ones are lost.
@@ -58,31 +58,6 @@ impl Uses {
         if !self.is_filled.load(Relaxed) && !self.is_filled.swap(true, Release) {
             self.on_filled.get().into_iter().for_each(|call| call());
         }
-    }
-}
-
-/// The level of use of a collection that has no record to keep it in.
-pub(crate) struct Level(AtomicU8);
-
-impl Level {
-    pub(crate) fn new(usage: Usage) -> Level {
-        Level(usage.bits().into())
-    }
-
-    /// Changes the level, and returns the one before.
-    pub(crate) fn change(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
-        let before = Usage::from_bits(self.0.load(Relaxed));
-        let after = change(before);
-        if after != before {
-            self.0.store(after.bits(), Relaxed);
-        }
-        before
-    }
-}
-
-impl Clone for Level {
-    fn clone(&self) -> Level {
-        Level(self.0.load(Relaxed).into())
     }
 }
 

@@ -1,13 +1,12 @@
 //! Views: what readers see of a key's entries.
 
 use crate::kept::Kept;
-use crate::page::Page;
 use crate::record::{Rare, Record};
 use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tombolo_core::{EntryRef, Incarnation, Mark, Millis};
-use tombolo_data::{Aspect, Merged, Subject};
+use tombolo_data::{Aspect, Merged, Part, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
 /// replaced. It is not asked about the records of collections.
@@ -183,7 +182,9 @@ impl<N: Fn() -> Millis> Look<'_, N> {
     ) -> R {
         let Some(record) = record else { return see(None) };
         match record.as_rare() {
-            None => see(Some(record.entry()).filter(|entry| self.sees(entry))),
+            None | Some(Rare::Attached(_)) => {
+                see(Some(record.entry()).filter(|entry| self.sees(entry)))
+            }
             Some(Rare::Siblings(siblings)) => {
                 self.show_of(key, siblings.iter().map(Record::entry), see)
             }
@@ -194,7 +195,9 @@ impl<N: Fn() -> Millis> Look<'_, N> {
     /// The visible entry of a key, as a record that outlives the read.
     pub(crate) fn take(&self, key: &[u8], record: &Record) -> Option<Kept> {
         match record.as_rare() {
-            None => self.sees(&record.entry()).then(|| Kept(record.clone())),
+            None | Some(Rare::Attached(_)) => {
+                self.sees(&record.entry()).then(|| Kept(record.clone()))
+            }
             Some(Rare::Siblings(siblings)) => {
                 let siblings = siblings.iter().map(Record::entry);
                 self.show_of(key, siblings, |seen| seen.map(|entry| Kept::new(key, entry)))
@@ -203,15 +206,15 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         }
     }
 
-    /// Passes the visible entries of the records in a page to `see`, with their keys.
-    pub(crate) fn show_page(&self, page: &Record, mut see: impl FnMut(&[u8], EntryRef<'_>)) {
-        for page in page.shown() {
-            Page::of(page).for_each(|key, events| {
-                self.show_of(key, events.iter().copied(), |seen| {
-                    seen.into_iter().for_each(|entry| see(key, entry));
-                });
-            });
-        }
+    /// Passes the visible entry among the events of a collection's record to `see`, if there is
+    /// one.
+    pub(crate) fn show_part(
+        &self,
+        key: &[u8],
+        events: &[Part<'_>],
+        see: impl FnOnce(EntryRef<'_>),
+    ) {
+        self.show_of(key, events.iter().map(Part::entry), |seen| _ = seen.map(see));
     }
 
     fn show_of<'e, R>(

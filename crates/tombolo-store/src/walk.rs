@@ -1,17 +1,16 @@
-//! Cursors (*places*) of a walk over a table: first the pages of small collections, then all other
-//! records.
-//!
-//! When a collection outgrows its page, its members become records of their own. They then lie
-//! further ahead in a walk, never behind. So a walk may meet a member twice, but never misses one.
+//! Walks over a table: first the collections, then all other records.
 
 use crate::map::{Map, Ref, UNWALKED_BITS};
 use crate::record::Record;
 use crate::visits::note_visits;
+use std::ops::ControlFlow;
+use tombolo_core::Cursor;
+use tombolo_data::encoding::PartKey;
 
-/// The cursor at which a walk moves from the pages to the records.
+/// The cursor at which a walk moves from the collections to the other records.
 pub(crate) const RECORDS: u64 = 1 << 63;
 
-/// Splits a walk cursor into a flag, true for the pages, and the position in that map.
+/// Splits a walk cursor into a flag, true for the collections, and the position in that map.
 pub(crate) fn split(place: u64) -> (bool, u64) {
     (place < RECORDS, place << 1)
 }
@@ -67,4 +66,27 @@ pub(crate) fn scan(map: &Map<Record>, cursor: u64, mut see: impl FnMut(&Record) 
         next = step.next;
     }
     next.map_or(0, |next| next >> UNWALKED_BITS)
+}
+
+/// Continues a walk over the collections in `map` until `see` breaks. It gets each collection, and
+/// the record after which to go on there. It may break with the record at which it has stopped.
+pub(crate) fn collections(
+    map: &Map<Record>,
+    from: &Cursor,
+    mut see: impl FnMut(&Record, Option<PartKey<'_>>) -> ControlFlow<Option<Box<[u8]>>>,
+) -> Cursor {
+    let after = from.after.as_deref().and_then(PartKey::parse);
+    let mut stopped = None;
+    let next = scan(map, from.place, |found| {
+        let place = || map.position(found.key()) >> UNWALKED_BITS;
+        let after = after.filter(|_| place() == from.place);
+        if stopped.is_some() || after.is_some_and(|after| found.key() < after.key) {
+            return stopped.is_some();
+        }
+        let last = see(found, after.filter(|after| after.key == found.key())).break_value();
+        let is_enough = last.is_some();
+        stopped = last.flatten().map(|last| Cursor { place: place(), after: Some(last) });
+        is_enough
+    });
+    stopped.unwrap_or(Cursor::at(if next == 0 { RECORDS } else { next }))
 }

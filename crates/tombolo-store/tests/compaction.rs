@@ -43,8 +43,8 @@ fn expect_every_tenth(reader: &Reader) {
         count += 1;
     });
     assert_eq!(count, RECORDS / 10);
-    let large = reader.collections().get(b"large", || NOW).unwrap();
-    assert_eq!(tombolo_data::Collection::count(&*large), RECORDS / 30);
+    let large = reader.collections().get(b"large", NOW).unwrap();
+    assert_eq!(tombolo_data::Collection::count(&large), RECORDS / 30);
 }
 
 /// Returns the compaction that the heap asks for, if any.

@@ -155,7 +155,15 @@ fn record(node: &Node, folder: &Path, more: &str) {
 fn compare(node: &Node, folder: &Path) {
     let replies = fs::read_to_string(folder.join("replies.txt")).unwrap();
     let now = ask(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
-    now.lines().zip(replies.lines()).for_each(|(now, then)| assert_eq!(now, then, "{folder:?}"));
+    for (now, then) in now.lines().zip(replies.lines()) {
+        // The keys in one reply of SCAN have no order.
+        let words = |line: &str| {
+            let mut words: Vec<_> = line.split('"').map(str::to_owned).collect();
+            words.sort_by_key(|word| line.starts_with("SCAN ").then(|| word.clone()));
+            words
+        };
+        assert_eq!(words(now), words(then), "{folder:?}");
+    }
     assert_eq!(declarations(node), fs::read_to_string(folder.join("tables.txt")).unwrap());
 }
 

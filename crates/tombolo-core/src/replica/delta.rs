@@ -1,7 +1,8 @@
 //! The effect of one change on one key.
 
 use crate::clock::Dot;
-use crate::entry::{Entry, EntryRef};
+use crate::entry::{Entry, EntryRef, fingerprint_of};
+use crate::id::Incarnation;
 use alloc::vec::Vec;
 
 /// The effect of the last change of a key.
@@ -11,13 +12,30 @@ use alloc::vec::Vec;
 pub struct Delta {
     /// The dots that were removed, or that an outcome supersedes.
     removed: Vec<Dot>,
-    /// The share of each removed dot in the fingerprint; `None` for a tombstone.
-    prints: Vec<Option<u64>>,
+    /// The events that were removed.
+    events: Vec<Removed>,
     discarded: Vec<Discarded>,
     values_before: usize,
     values_after: usize,
     /// The key's values before and after the change, recorded only while the table is watched.
     recorded: Option<(Vec<Entry>, Vec<Entry>)>,
+}
+
+/// An event that a change removes, as far as the replica counts it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Removed {
+    pub(super) dot: Dot,
+    /// Its share in the fingerprint; `None` for a tombstone.
+    pub(super) print: Option<u64>,
+    /// Its owner, if that is not its origin.
+    pub(super) owner: Option<Incarnation>,
+}
+
+impl Removed {
+    #[inline]
+    pub(super) fn of(key: &[u8], entry: &EntryRef<'_>) -> Removed {
+        Removed { dot: entry.dot, print: fingerprint_of(key, entry), owner: entry.mark.owner }
+    }
 }
 
 /// Events that a change removed in a conflict: the writer had not seen them, or the change is an
@@ -63,6 +81,11 @@ impl Delta {
         self.values_before > 1 || self.values_after > 1
     }
 
+    /// Returns true if the change has removed the last value of the key.
+    pub fn has_emptied(&self) -> bool {
+        self.values_before > 0 && self.values_after == 0
+    }
+
     /// Number of values that the key holds after the change.
     pub fn values_after(&self) -> usize {
         self.values_after
@@ -87,7 +110,7 @@ impl Delta {
 
     pub(super) fn clear(&mut self) {
         self.removed.clear();
-        self.prints.clear();
+        self.events.clear();
         self.discarded.clear();
         self.values_before = 0;
         self.values_after = 0;
@@ -97,17 +120,17 @@ impl Delta {
         }
     }
 
-    pub(super) fn remove(&mut self, dot: Dot, print: Option<u64>) {
-        self.removed.push(dot);
-        self.prints.push(print);
+    pub(super) fn remove(&mut self, event: Removed) {
+        self.removed.push(event.dot);
+        self.events.push(event);
     }
 
     pub(super) fn removes(&self, dot: Dot) -> bool {
         self.removed.contains(&dot)
     }
 
-    pub(super) fn removed_with_prints(&self) -> impl Iterator<Item = (Dot, Option<u64>)> + '_ {
-        self.removed.iter().copied().zip(self.prints.iter().copied())
+    pub(super) fn removed_events(&self) -> &[Removed] {
+        &self.events
     }
 
     /// Sets all dots that an outcome supersedes, including those that this replica does not hold.

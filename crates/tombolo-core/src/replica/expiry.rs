@@ -1,9 +1,9 @@
 //! Removal of expired values, and of records whose owner was superseded (rules 9 and 10).
 
-use super::Replica;
+use super::{Removed, Replica};
 use crate::clock::Dot;
 use crate::entry::{EntryRef, fingerprint_of};
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -25,7 +25,7 @@ pub struct Swept {
     /// The events to remove, each with its key and the reason.
     pub found: Vec<(Box<[u8]>, Dot, End)>,
     /// The start of the next step; none at the end of the store.
-    pub next: Option<u64>,
+    pub next: Option<Cursor>,
     /// Number of records that the step examined.
     pub looked_at: usize,
 }
@@ -72,13 +72,13 @@ impl<S: Store> Replica<S> {
     /// Finds values that expired more than `max_drift` milliseconds ago, and records of superseded
     /// owners, in the step of a walk that begins at `from`. `which` limits only the expired
     /// values: no clock is needed to tell that an owner is superseded.
-    pub fn sweep(&mut self, from: u64, time: Millis, max_drift: u64, which: Sweep) -> Swept {
+    pub fn sweep(&mut self, from: &Cursor, time: Millis, max_drift: u64, which: Sweep) -> Swept {
         let mut found = Vec::new();
         let mut looked_at = 0;
         let me = self.me();
         let Replica { store, owners, expiring, .. } = self;
         // A sweep starts at position 0, and has then found no expiring value yet.
-        expiring.met.take_if(|_| from == 0);
+        expiring.met.take_if(|_| *from == Cursor::START);
         let next = store.walk(from, &mut |key, entry| {
             looked_at += 1;
             // Wait `max_drift` longer: readers on a node whose clock is behind may still see the
@@ -123,7 +123,7 @@ impl<S: Store> Replica<S> {
         self.stirred = true;
         // Bypass `substitute`, which would mark the dot as dead. The dot stays live, without its
         // value.
-        self.delta.remove(dot, Some(print));
+        self.delta.remove(Removed { dot, print: Some(print), owner: tombstone.mark.owner });
         self.record_values(key, None);
         self.store.replace(key, &[dot], Some(tombstone.as_ref()));
         debug_assert_eq!(self.count_values(key), values - 1, "exactly one value expired");

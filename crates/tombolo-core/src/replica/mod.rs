@@ -17,6 +17,7 @@ mod tombstones;
 mod write;
 
 use basis::Basis;
+use delta::Removed;
 pub use delta::{Delta, Discarded};
 use expiry::Expiring;
 pub use expiry::{End, Sweep};
@@ -375,7 +376,7 @@ impl<S: Store> Replica<S> {
             let replaced = replaces.contains(&entry.dot);
             let loses = put.is_some_and(|event| precedence.beats(&event, &entry));
             if replaced || loses {
-                delta.remove(entry.dot, fingerprint_of(key, &entry));
+                delta.remove(Removed::of(key, &entry));
                 // An event that the writer had seen is simply overwritten. The ledger gets only
                 // unseen events, and those that an outcome replaces.
                 if !replaced || by_outcome {
@@ -414,12 +415,18 @@ impl<S: Store> Replica<S> {
         if self.delta.removed().is_empty() && new.is_none() {
             return;
         }
-        self.stirred = true;
-        // The next two calls read the old entries, so they must run before the store changes.
+        // This reads the old entries, so it must run before the store changes.
         self.record_values(key, new);
-        self.owners.count(&self.store, key, self.delta.removed(), new);
+        self.store.replace(key, self.delta.removed(), new);
+        self.count(key, kept, new);
+    }
+
+    /// Does the same as [`Replica::substitute`] for a store that has changed already.
+    fn count(&mut self, key: &[u8], kept: usize, new: Option<EntryRef<'_>>) {
+        self.stirred = true;
         let mut before = kept;
-        for (dot, print) in self.delta.removed_with_prints() {
+        for &Removed { dot, print, owner } in self.delta.removed_events() {
+            self.owners.count(dot, owner, -1);
             // A hostile peer can forge a dot of this process, which then stands for two events.
             debug_assert!(dot.origin == self.me || self.origins.is_live(dot), "{dot:?} is dead");
             // Only tombstones have no fingerprint.
@@ -436,6 +443,7 @@ impl<S: Store> Replica<S> {
                 "a dot is stored once"
             );
             self.origins.insert(entry.dot, fingerprint_of(key, &entry));
+            self.owners.count(entry.dot, entry.mark.owner, 1);
             // The next local write must win over this event.
             self.clock.observe(entry.stamp);
             if entry.value.is_some() {
@@ -446,7 +454,6 @@ impl<S: Store> Replica<S> {
             }
         }
         self.recount(before, after);
-        self.store.replace(key, self.delta.removed(), new);
         debug_assert_eq!(self.count_values(key), after, "the store holds what was counted");
     }
 
@@ -498,15 +505,15 @@ impl<S: Store> Replica<S> {
         let mut worse = None;
         self.store.entries(key, &mut |mine| {
             if mine.dot == theirs.dot && is_greater(&theirs, &mine) {
-                worse = Some(fingerprint_of(key, &mine));
+                worse = Some(Removed::of(key, &mine));
             } else {
                 kept += usize::from(mine.value.is_some());
             }
         });
         // Repair only dots that `seen` covers. An ordinary sync brings the others.
         let is_seen = theirs.dot.seq <= self.origins.seen(theirs.dot.origin);
-        if let Some(print) = worse.filter(|_| is_seen) {
-            self.delta.remove(theirs.dot, print);
+        if let Some(mine) = worse.filter(|_| is_seen) {
+            self.delta.remove(mine);
             self.substitute(key, kept, Some(theirs));
         }
     }

@@ -2,7 +2,7 @@
 
 use super::Replica;
 use crate::clock::Dot;
-use crate::entry::{Entry, EntryRef};
+use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -53,35 +53,15 @@ impl Owners {
         !self.purged.is_empty()
     }
 
-    /// Updates the owner counts for a pending change: `removed` leaves `key`, and `new` is added.
-    pub(super) fn count<S: Store>(
-        &mut self,
-        store: &S,
-        key: &[u8],
-        removed: &[Dot],
-        new: Option<EntryRef<'_>>,
-    ) {
-        // Usually every record is owned by its origin, and then the removed entries need not be
-        // read.
-        if self.lent > 0 && !removed.is_empty() {
-            store.entries(key, &mut |entry| {
-                if removed.contains(&entry.dot) {
-                    self.count_one(&entry, -1);
-                }
-            });
-        }
-        if let Some(entry) = new {
-            self.count_one(&entry, 1);
-        }
-    }
-
-    fn count_one(&mut self, entry: &EntryRef<'_>, by: i64) {
-        let Some(owner) = entry.mark.owner else { return };
+    /// Counts the event `dot` as added or removed. `owner` is that of its mark.
+    #[inline]
+    pub(super) fn count(&mut self, dot: Dot, owner: Option<Incarnation>, by: i64) {
+        let Some(owner) = owner else { return };
         debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
         // its owner's.
-        for (process, by) in [(owner, by), (entry.dot.origin, -by)] {
+        for (process, by) in [(owner, by), (dot.origin, -by)] {
             let surplus = self.surplus.entry(process).or_default();
             *surplus += by;
             if *surplus == 0 {

@@ -1,9 +1,9 @@
 //! Local writes (rule 2) and the outcomes of conflicts (rule 8).
 
-use super::Replica;
+use super::{Removed, Replica};
 use crate::atomic::RequestRef;
 use crate::clock::Dot;
-use crate::entry::{Change, EntryRef, Mark, fingerprint_of};
+use crate::entry::{Change, EntryRef, Mark};
 use crate::message::OpRef;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
@@ -57,6 +57,33 @@ impl<S: Store> Replica<S> {
     ) -> Option<EntryRef<'c>> {
         self.time = now;
         self.delta.clear();
+        let event = match change {
+            // No entry decides such a write, and none outlasts it. So the key is looked up once.
+            Change::Put { value, expires, owner }
+                if !self.owners.are_watched() && !self.delta.is_recording() =>
+            {
+                let mark = Mark { owner, ..Mark::default() };
+                let event = self.new_event(now, Some(value), expires, mark);
+                let Replica { store, delta, .. } = self;
+                store.overwrite(key, event, &mut |entry| delta.remove(Removed::of(key, &entry)));
+                self.count(key, 0, Some(event));
+                event
+            }
+            _ => self.write_over_entries(now, key, change)?,
+        };
+        // `seen` advances last, because a dot that is covered and not live counts as dead.
+        self.origins.advance(self.me, event.dot.seq);
+        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
+        Some(event)
+    }
+
+    /// Makes a write that depends on the entries of `key`.
+    fn write_over_entries<'c>(
+        &mut self,
+        now: Millis,
+        key: &[u8],
+        change: Change<'c>,
+    ) -> Option<EntryRef<'c>> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
@@ -84,7 +111,7 @@ impl<S: Store> Replica<S> {
             visible |= !hidden && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
             meant = meant.max(Some((entry.is_visible(now), entry.original())));
-            delta.remove(entry.dot, fingerprint_of(key, &entry));
+            delta.remove(Removed::of(key, &entry));
         });
         let newest = meant.map(|(_, original)| original);
         let (expires, owner, original) = match change {
@@ -105,14 +132,11 @@ impl<S: Store> Replica<S> {
         };
         let mark = Mark { owner, original, ..Mark::default() };
         let event = self.new_event(now, change.value(), expires, mark);
-        // No need for `merge`: no event of the key has a higher stamp. `seen` advances last,
-        // because a dot that is covered and not live counts as dead.
+        // No need for `merge`: no event of the key has a higher stamp.
         self.substitute(key, kept, self.precedence.to_keep(event));
         if event.value.is_none() && event.expires.is_some() {
             self.delta.removed().iter().for_each(|dot| self.reclaimed.insert(*dot));
         }
-        self.origins.advance(self.me, event.dot.seq);
-        debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
         Some(event)
     }
 

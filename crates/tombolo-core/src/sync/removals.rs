@@ -1,11 +1,10 @@
 //! The removals at the end of a response (rule 4d).
 
-use super::survey::OVERHEAD;
 use crate::clock::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
 use crate::message::{OpRef, SyncEnd};
 use crate::replica::Replica;
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
@@ -23,7 +22,7 @@ pub(super) struct Removals {
     /// The found events that [may hide others](Store::may_hide_others), and so come last.
     last: Vec<Dead>,
     /// The start of the next step of the walk; none when the walk is over.
-    next: Option<u64>,
+    next: Option<Cursor>,
 }
 
 /// An event that is dead or reclaimed at the responder.
@@ -32,20 +31,25 @@ pub(super) struct Dead {
     pub(super) dot: Dot,
     /// True if the event has an expiry.
     pub(super) expires: bool,
-    /// Memory that its removal frees, at least.
+    /// Memory that its removal frees, as far as a survey needs to know.
     pub(super) bytes: usize,
 }
 
 impl Dead {
-    fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
-        let bytes = key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD;
+    fn of(key: &[u8], entry: &EntryRef<'_>, bytes: usize) -> Dead {
         Dead { key: key.into(), dot: entry.dot, expires: entry.expires.is_some(), bytes }
     }
 }
 
 impl Removals {
     pub(super) fn new(end: SyncEnd) -> Removals {
-        Removals { end, dead: Dots::new(), found: Dots::new(), last: Vec::new(), next: Some(0) }
+        Removals {
+            end,
+            dead: Dots::new(),
+            found: Dots::new(),
+            last: Vec::new(),
+            next: Some(Cursor::START),
+        }
     }
 
     /// Begins the search again.
@@ -55,7 +59,7 @@ impl Removals {
 
     /// Returns true once the first step was done.
     pub(super) fn is_begun(&self) -> bool {
-        self.next != Some(0)
+        self.next != Some(Cursor::START)
     }
 
     /// The last message of the response.
@@ -67,7 +71,7 @@ impl Removals {
     pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
         let dot = op.entry.dot;
         let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);
-        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry))
+        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry, 0))
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -82,17 +86,17 @@ impl Removals {
     ) -> Option<Vec<Dead>> {
         // A join searches until nothing is dead: meanwhile a third node may have sent a value that
         // is dead at the responder. A preview searches once.
-        let is_first = self.next == Some(0) && self.dead.is_empty();
+        let is_first = self.next == Some(Cursor::START) && self.dead.is_empty();
         if is_first || until_none && (self.dead.is_empty() || self.next.is_none()) {
             self.dead = self.search(seen, replica);
-            self.next = Some(0);
+            self.next = Some(Cursor::START);
         }
         debug_assert!(self.dead.values().all(|dots| !dots.is_empty()), "the search can end");
-        let Some(from) = self.next.filter(|_| !self.dead.is_empty()) else {
+        let Some(from) = self.next.clone().filter(|_| !self.dead.is_empty()) else {
             let rest = self.last.len().saturating_sub(LAST_AT_ONCE);
             return Some(self.last.split_off(rest)).filter(|last| !last.is_empty());
         };
-        let mut found = self.walk(from, replica);
+        let mut found = self.walk(&from, replica);
         // A preview removes nothing, and needs the events of one key together.
         let comes_last = |it: &mut Dead| until_none && replica.store().may_hide_others(&it.key);
         self.last.extend(found.extract_if(.., comes_last));
@@ -137,13 +141,14 @@ impl Removals {
     }
 
     /// Does the step of the walk that begins at the position `from`.
-    fn walk<S: Store>(&mut self, from: u64, replica: &Replica<S>) -> Vec<Dead> {
+    fn walk<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) -> Vec<Dead> {
         let mut found: Vec<Dead> = Vec::new();
         let Removals { dead, next, .. } = self;
         *next = replica.store().walk(from, &mut |key, entry| {
             let dot = entry.dot;
             if dead.get(&dot.origin).is_some_and(|dead| dead.contains(dot.seq)) {
-                found.push(Dead::of(key, &entry));
+                let previous = found.last().map_or(&[][..], |previous| &previous.key);
+                found.push(Dead::of(key, &entry, replica.store().size_of(key, &entry, previous)));
             }
         });
         for Dead { dot, .. } in &found {

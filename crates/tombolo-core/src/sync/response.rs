@@ -8,7 +8,7 @@ use crate::message::{
     Ask, Begin, Chunk, ChunkKey, LiveSet, Purpose, Rest, SyncBody, SyncEnd, part_of,
 };
 use crate::replica::{Reclaimer, Replica};
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -31,7 +31,7 @@ struct Response {
     /// The final `Done` message, prepared at the capture.
     done: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
-    next: Option<u64>,
+    next: Option<Cursor>,
     /// Position in the list of executed requests up to which the list was sent.
     requests: u64,
     /// The clear markers of the capture that are still to be sent.
@@ -129,7 +129,7 @@ impl Responses {
             seen: mine,
             done,
             // Skip the walk if the asker lacks no entry.
-            next: (lacking > 0).then_some(0),
+            next: (lacking > 0).then_some(Cursor::START),
             requests: 0,
             markers,
             todo: Vec::new(),
@@ -163,8 +163,8 @@ impl Responses {
             let chunk = response.keys_chunk(content, chunk_bytes);
             response.note_end_of_reads(content.replica());
             chunk
-        } else if let Some(from) = response.next {
-            response.walk(content.replica(), from);
+        } else if let Some(from) = response.next.take() {
+            response.walk(content.replica(), &from);
             response.note_end_of_reads(content.replica());
             None
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
@@ -215,7 +215,7 @@ impl Response {
 
     /// Does the step of the walk that begins at `from`: finds keys with entries that the asker
     /// lacks.
-    fn walk<S: Store>(&mut self, replica: &Replica<S>, from: u64) {
+    fn walk<S: Store>(&mut self, replica: &Replica<S>, from: &Cursor) {
         let Response { asker, todo, purpose, .. } = self;
         let is_wanted = |key: &[u8]| match *purpose {
             Purpose::Fill { index, of } => part_of(key, of) == index,

@@ -7,14 +7,12 @@ use super::join;
 use super::removals::Removals;
 use crate::clock::{Dots, VersionVector};
 use crate::content::Content;
+use crate::entry::EntryRef;
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
 use crate::store::Store;
 
-/// Bytes that a record takes at least, beside its key and value.
-pub(super) const OVERHEAD: usize = 48;
-
-/// Bytes that it takes at most, with its share of the index of a large collection.
+/// Bytes that a record takes at most beside its key and value, with its share of its collection.
 const MOST_OVERHEAD: u64 = 512;
 
 /// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
@@ -76,7 +74,7 @@ impl Growth {
             return true;
         }
         let before = self.bytes.max(0) as u64;
-        let of_chunk: i64 = chunk.keys.iter().map(|key| growth_by(replica, key, seen)).sum();
+        let of_chunk = growth(replica, &chunk.keys, seen);
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
         if is_admitted {
@@ -146,8 +144,8 @@ impl Survey {
         keys: &[ChunkKey],
         seen: &VersionVector,
     ) {
+        self.bytes += growth(replica, keys, seen);
         for found in keys {
-            self.bytes += growth_by(replica, found, seen);
             replica.store().entries(&found.key, &mut |entry| {
                 self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
             });
@@ -208,22 +206,34 @@ impl Survey {
     }
 }
 
-/// Returns the bytes that a key gains from a responder that has `seen`. Concurrent values stay side
-/// by side until the merge is over, unless the last writer wins.
-fn growth_by<S: Store>(replica: &Replica<S>, found: &ChunkKey, seen: &VersionVector) -> i64 {
-    let size =
-        |value: Option<&[u8]>| (found.key.len() + value.map_or(0, <[u8]>::len) + OVERHEAD) as i64;
+/// Returns the bytes that a table gains by `keys` of a responder that has `seen`.
+fn growth<S: Store>(replica: &Replica<S>, keys: &[ChunkKey], seen: &VersionVector) -> i64 {
+    let previous = core::iter::once(&[][..]).chain(keys.iter().map(|found| &*found.key));
+    keys.iter()
+        .zip(previous)
+        .map(|(found, previous)| growth_by(replica, found, previous, seen))
+        .sum()
+}
+
+/// Returns the bytes that a key gains, which follows the key `previous`. Concurrent values stay
+/// side by side until the merge is over, unless the last writer wins.
+fn growth_by<S: Store>(
+    replica: &Replica<S>,
+    found: &ChunkKey,
+    previous: &[u8],
+    seen: &VersionVector,
+) -> i64 {
+    let size = |entry: EntryRef<'_>| replica.store().size_of(&found.key, &entry, previous) as i64;
     let origins = replica.origins();
     let is_new =
         |dot| !origins.refuses(dot) && !origins.is_live(dot) || replica.reclaimed().contains(dot);
     let new = found.entries.iter().filter(|entry| is_new(entry.dot));
-    let Some(mut growth) = new.map(|entry| size(entry.value.as_deref())).reduce(|a, b| a + b)
-    else {
+    let Some(mut growth) = new.map(|entry| size(entry.as_ref())).reduce(|a, b| a + b) else {
         return 0;
     };
     replica.store().entries(&found.key, &mut |entry| {
         let may_go = seen.covers(entry.dot) || replica.remembers_deletes();
-        growth -= if may_go && !found.lists(entry.dot) { size(entry.value) } else { 0 };
+        growth -= if may_go && !found.lists(entry.dot) { size(entry) } else { 0 };
     });
     growth
 }

@@ -7,7 +7,7 @@ use super::Table;
 use crate::clock::{Dot, DotSet};
 use crate::entry::{Change, EntryRef, Mark};
 use crate::id::Incarnation;
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use crate::time::{Millis, Stamp};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -109,7 +109,7 @@ impl<S: Store> Table<S> {
 
     /// Removes the records that the snapshot lacks, in the step of a walk that begins at `from`.
     /// Returns the start of the next step, if there is one.
-    pub fn uninstall(&mut self, installed: &Installed, from: u64) -> Option<u64> {
+    pub fn uninstall(&mut self, installed: &Installed, from: &Cursor) -> Option<Cursor> {
         let mut gone: Vec<(Box<[u8]>, Dot)> = Vec::new();
         let next = self.store().walk(from, &mut |key, entry| {
             gone.extend((!installed.0.contains(entry.dot.seq)).then(|| (key.into(), entry.dot)));

@@ -4,7 +4,7 @@ use super::Table;
 use crate::budgets::Budget;
 use crate::clock::Dot;
 use crate::replica::Sweep;
-use crate::store::Store;
+use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -25,7 +25,7 @@ pub(super) struct Upkeep {
     /// True if a round has begun and is not over.
     in_round: bool,
     /// The start of the next step of the sweep.
-    next: u64,
+    next: Cursor,
     /// Number of records that the current round has yet to examine.
     left: usize,
     /// Number of rounds since the reclaimed dots were last rotated.
@@ -157,7 +157,7 @@ impl<S: Store> Table<S> {
     /// Removes the records of a table that was dropped (rule 14): those at one step of a walk that
     /// begins at `from`. Returns the start of the next step, if there is one. Watchers are told of
     /// every record.
-    pub fn wipe(&mut self, from: u64) -> Option<u64> {
+    pub fn wipe(&mut self, from: &Cursor) -> Option<Cursor> {
         let mut found: Vec<(Box<[u8]>, Dot)> = Vec::new();
         let next = self.store().walk(from, &mut |key, entry| found.push((key.into(), entry.dot)));
         for (key, dot) in found {
@@ -191,13 +191,14 @@ impl<S: Store> Table<S> {
         }
         let max_drift = self.limits.max_drift;
         if !self.content.replica().is_sweep_due(time, max_drift, which) {
-            self.upkeep.next = 0;
+            self.upkeep.next = Cursor::START;
             return false;
         }
-        let (next, looked_at) = self.content.sweep(self.upkeep.next, time, max_drift, which);
-        self.upkeep.next = next.unwrap_or(0);
+        let (next, looked_at) = self.content.sweep(&self.upkeep.next, time, max_drift, which);
+        let goes_on = next.is_some();
+        self.upkeep.next = next.unwrap_or_default();
         self.upkeep.left = self.upkeep.left.saturating_sub(looked_at);
-        next.is_some()
+        goes_on
     }
 }
 

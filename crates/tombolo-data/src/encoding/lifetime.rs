@@ -3,7 +3,7 @@
 //! A change of the expiry is one write, however many members there are, and it also covers members
 //! that arrive later. The latest of several concurrent changes wins.
 
-use super::{PartKey, Role};
+use super::{Bytes, PartKey, Role, at_distance, distance, take_number};
 use tombolo_core::{Dot, Millis, Original, Store};
 
 /// The expiry of a collection, and the end of earlier collections under its key.
@@ -62,11 +62,42 @@ impl Lifetime {
     /// Encodes the lifetime as the value of its record.
     pub fn to_bytes(self) -> [u8; 24] {
         let mut bytes = [0; 24];
-        let numbers = [self.version, self.deadline, self.floor];
-        for (place, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
+        for (place, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.times()) {
             *place = number.0.to_be_bytes();
         }
         bytes
+    }
+
+    /// Returns a short form of the value of a record that was written at the time `written`. `None`
+    /// if the value has none.
+    pub fn pack(value: &[u8], written: u64) -> Option<Bytes<'static>> {
+        let mut packed = Bytes::new();
+        for (time, usual) in
+            Lifetime::parse(value)?.times().into_iter().zip(Lifetime::default().times())
+        {
+            packed.push_number(if time == usual {
+                0
+            } else {
+                distance(time.0, written).checked_add(1)?
+            });
+        }
+        Some(packed)
+    }
+
+    /// Reads the result of [`Lifetime::pack`].
+    #[inline]
+    pub fn unpack(mut packed: &[u8], written: u64) -> Lifetime {
+        let [version, deadline, floor] = Lifetime::default().times().map(|usual| {
+            take_number(&mut packed)
+                .checked_sub(1)
+                .map_or(usual, |it| Millis(at_distance(it, written)))
+        });
+        Lifetime { version, deadline, floor }
+    }
+
+    #[inline]
+    fn times(self) -> [Millis; 3] {
+        [self.version, self.deadline, self.floor]
     }
 
     /// Returns the deadline, or `None` if the collection does not expire.

@@ -1,4 +1,4 @@
-//! The storage encoding of collections: one record for each member. Only a store needs it.
+//! The encoding of collections: one record for each member. Only a store needs it.
 //!
 //! The core replicates these records like any others, in tables whose policy keeps siblings. So a
 //! member stays if the delete of its collection had not seen it. This module defines how records
@@ -7,6 +7,7 @@
 //! collection.
 
 pub(crate) mod batch;
+mod bytes;
 mod extents;
 mod id;
 mod lifetime;
@@ -16,12 +17,13 @@ mod reach;
 pub(crate) mod stream;
 mod sum;
 
+pub use bytes::{Bytes, as_integer, at_distance, distance, take_number};
 pub use extents::Extents;
 pub use id::StreamId;
 pub use lifetime::Lifetime;
 pub use place::Place;
 pub use reach::{Reach, Tally};
-pub use stream::{stream_filing, stream_order};
+pub use stream::{STREAM_ENTRY, stream_filing};
 pub use sum::{SUM_NAME, Sum, Total};
 
 /// The key prefix of every record that belongs to a collection. No UTF-8 text begins with this
@@ -120,7 +122,7 @@ impl Role {
             if sums.get(newest) == Some(&joined) {
                 return Merged::Keep(newest);
             }
-            return Merged::Value(joined.to_bytes());
+            return Merged::Value(joined.to_bytes().to_vec());
         }
         if self == Role::Lifetime {
             let latest = values.enumerate().max_by_key(|(_, value)| Lifetime::parse(value));
@@ -204,12 +206,14 @@ impl<'a> PartKey<'a> {
         let (length, rest) = match *short {
             LONG => {
                 let (long, rest) = rest.split_first_chunk()?;
-                (u32::from_be_bytes(*long) as usize, rest)
+                // A key has one encoding, or two records would share a row of a page.
+                let length = Some(u32::from_be_bytes(*long)).filter(|it| *it >= u32::from(LONG))?;
+                (length as usize, rest)
             }
             short => (usize::from(short), rest),
         };
         let (key, name) = rest.split_at_checked(length)?;
-        Some(PartKey { role, key, name })
+        (role != Role::Lifetime || name.is_empty()).then_some(PartKey { role, key, name })
     }
 
     /// Encodes the key of the record.
@@ -252,10 +256,18 @@ mod tests {
         for length in [0, 1, 254, 255, 256, 70_000] {
             let key = vec![7; length];
             for role in Role::ALL {
-                let part = PartKey { role, key: &key, name: b"name" };
+                let name = if role == Role::Lifetime { &[] } else { &b"name"[..] };
+                let part = PartKey { role, key: &key, name };
                 assert_eq!(PartKey::parse(&part.to_bytes()), Some(part));
             }
         }
+    }
+
+    #[test]
+    fn a_record_has_only_one_key() {
+        let lifetime = PartKey::lifetime(b"k").to_bytes();
+        assert_eq!(PartKey::parse(&[&lifetime[..], b"name"].concat()), None);
+        assert_eq!(PartKey::parse(&[&lifetime[..4], &[LONG, 0, 0, 0, 1, b'k']].concat()), None);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! No place is used twice, so a removed element never returns, and two nodes that push at the same
 //! end lose nothing. Elements that one node pushes in a row share one anchor, and so stay together.
 
+use super::Bytes;
 use tombolo_core::Incarnation;
 
 /// Length of the place of a pushed element. The place of an inserted element is longer: it begins
@@ -45,7 +46,12 @@ impl Place {
 
     /// The name of an element that `writer` pushes beside `end`, the name of the last element on
     /// that side. `unique` is an increasing number that the process has not used for any list.
-    pub fn pushed(end: Option<&[u8]>, writer: Incarnation, unique: u64, right: bool) -> Vec<u8> {
+    pub fn pushed(
+        end: Option<&[u8]>,
+        writer: Incarnation,
+        unique: u64,
+        right: bool,
+    ) -> Bytes<'static> {
         let step = if right { 1 } else { -1 };
         let last = end.and_then(Place::parse);
         let is_own_run = end.is_some_and(|end| end.len() == PUSHED)
@@ -90,18 +96,14 @@ impl Place {
         }
     }
 
-    fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(PUSHED);
-        bytes.extend_from_slice(&ordered(self.anchor));
-        bytes.extend_from_slice(&self.writer.0.to_be_bytes());
-        bytes.extend_from_slice(&ordered(self.number));
-        bytes
+    fn to_bytes(self) -> Bytes<'static> {
+        Bytes::with_numbers(&[], [ordered(self.anchor), self.writer.0, ordered(self.number)])
     }
 }
 
-/// Encodes a number so that the bytes have the order of the numbers.
-fn ordered(number: i64) -> [u8; 8] {
-    (number as u64 ^ 1 << 63).to_be_bytes()
+/// Maps a number to an unsigned one, so that the bytes have the order of the numbers.
+fn ordered(number: i64) -> u64 {
+    number as u64 ^ 1 << 63
 }
 
 fn signed(bytes: [u8; 8]) -> i64 {
@@ -125,7 +127,7 @@ mod tests {
             let mut names = self.0.keys();
             let end = if right { names.next_back() } else { names.next() };
             self.1 += 1;
-            let name = Place::pushed(end.map(|name| &name[..]), writer, self.1, right);
+            let name = Place::pushed(end.map(|name| &name[..]), writer, self.1, right).to_vec();
             self.0.insert(name, element);
         }
 
@@ -165,8 +167,8 @@ mod tests {
     /// Inserts 2,000 elements, each at the rank that `rank` gives for the length of the list.
     /// Returns the length of the longest name.
     fn longest_name(rank: fn(usize) -> usize) -> usize {
-        let first = Place::pushed(None, ME, 1, true);
-        let mut names = vec![first.clone(), Place::pushed(Some(&first), ME, 2, true)];
+        let first = Place::pushed(None, ME, 1, true).to_vec();
+        let mut names = vec![first.clone(), Place::pushed(Some(&first), ME, 2, true).to_vec()];
         for unique in 3..2_003 {
             let at = rank(names.len());
             let writer = if unique % 3 == 0 { ME } else { OTHER };
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn there_is_room_between_concurrent_insertions_and_before_the_lowest_digit() {
-        let first = Place::pushed(None, ME, 1, true);
+        let first = Place::pushed(None, ME, 1, true).to_vec();
         let [one, other] = [OTHER, ME].map(|writer| Place::between(&first, None, writer, 2));
         let middle = Place::between(&one, Some(&other), ME, 3);
         assert!(one < middle && middle < other);

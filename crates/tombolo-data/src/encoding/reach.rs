@@ -127,6 +127,10 @@ impl Tally {
     }
 
     fn count(&mut self, part: PartKey<'_>, event: &EntryRef<'_>, by: i32) {
+        // The writes of an open transaction have the number 0, and no marker can name them.
+        if event.dot.seq == 0 {
+            return;
+        }
         let step = |count: u32| count.checked_add_signed(by).expect("a lost event was counted");
         if part.role.is_sum() {
             if Sum::needs_reset(event.dot.origin, part.name, *event) {

@@ -27,6 +27,9 @@ pub(crate) enum Section {
     Entries,
 }
 
+/// The first byte of the name of an entry. Its id follows.
+pub const STREAM_ENTRY: u8 = Section::Entries as u8;
+
 impl Section {
     /// Returns true if the record with this name is in the section.
     #[inline]
@@ -65,20 +68,6 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
     let mut name = [Section::Entries as u8; 17];
     name[1..].copy_from_slice(&id.to_bytes());
     name
-}
-
-/// Returns a number that ascends with the names of a stream's records, and tells most apart.
-#[inline]
-pub fn stream_order(name: &[u8]) -> u64 {
-    let leading = |bytes: &[u8]| {
-        let mut number = [0; 8];
-        number.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
-        u64::from_be_bytes(number)
-    };
-    match name.split_first() {
-        Some((_, id)) if Section::Entries.has(name) => leading(id).saturating_add(1 << 63),
-        _ => leading(name),
-    }
 }
 
 /// Returns the number under which a store files a record of a stream in a second index. That of a
@@ -277,16 +266,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_of_names_is_that_of_their_bytes() {
+    fn the_names_of_entries_ascend_with_their_ids() {
         let ids = [0, 1, 255, 1 << 62, 1 << 63, u64::MAX].map(|ms| StreamId { ms, seq: !ms });
-        let mut names = vec![vec![], Section::Entries.name(&[]), Section::Runs.name(&[255; 8])];
-        names.extend(ids.map(|id| entry_name(id).to_vec()));
+        assert!(ids.map(entry_name).is_sorted());
+    }
+
+    #[test]
+    fn a_name_in_a_group_is_split_where_it_was_joined() {
         for group in [&b""[..], b"\0", b"a", b"a long name of a group"] {
-            names.push(Section::Groups.name(group));
-            names.extend(ids.map(|id| Section::Deliveries.name_in(group, &id.to_bytes())));
             assert_eq!(Section::split(&Section::Marks.name_in(group, b"x")), (group, &b"x"[..]));
         }
-        names.sort();
-        assert!(names.is_sorted_by_key(|name| stream_order(name)));
     }
 }

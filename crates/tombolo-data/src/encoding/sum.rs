@@ -7,7 +7,7 @@
 //!
 //! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
 
-use super::CollectionType;
+use super::{Bytes, CollectionType, at_distance, distance, take_number};
 use std::ops::{Add, Sub};
 use tombolo_core::{EntryRef, Incarnation};
 
@@ -38,27 +38,29 @@ impl From<f64> for Total {
 impl Total {
     /// Returns the digits of the number `base` plus this total. A missing base counts as 0, and a
     /// text that is no number stays as it is.
-    pub fn added_to(self, base: Option<&[u8]>) -> Vec<u8> {
+    pub fn added_to(self, base: Option<&[u8]>) -> Bytes<'static> {
         let text = base.unwrap_or(b"0");
         let number = || str::from_utf8(text).ok();
         let whole = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
         if let Some(whole) = whole.filter(|_| self.part == 0.0) {
             let sum = i128::from(whole).saturating_add(self.whole);
-            return (sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64).to_string().into_bytes();
+            return Bytes::digits(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
         }
         match number().and_then(|text| text.parse::<f64>().ok()) {
-            Some(number) => (number + self.whole as f64 + self.part).to_string().into_bytes(),
-            None => text.to_vec(),
+            Some(number) => {
+                (number + self.whole as f64 + self.part).to_string().into_bytes().into()
+            }
+            None => Bytes::copied(text),
         }
     }
 
     /// Returns the value of a member that was set to `base`, with this total added.
-    pub fn added_to_member(self, of: CollectionType, base: Option<&[u8]>) -> Vec<u8> {
+    pub fn added_to_member(self, of: CollectionType, base: Option<&[u8]>) -> Bytes<'static> {
         if of != CollectionType::SortedSet {
             return self.added_to(base);
         }
         let score = base.and_then(|value| value.try_into().ok()).map_or(0.0, f64::from_be_bytes);
-        finite(score + (self.whole as f64 + self.part)).to_be_bytes().to_vec()
+        Bytes::copied(&finite(score + (self.whole as f64 + self.part)).to_be_bytes())
     }
 }
 
@@ -108,6 +110,19 @@ struct Versioned {
 }
 
 impl Versioned {
+    /// The numbers of its encoding.
+    #[inline]
+    fn numbers(self) -> [u64; 4] {
+        let Total { whole, part } = self.total;
+        [self.version, (whole >> 64) as u64, whole as u64, part.to_bits()]
+    }
+
+    /// Returns the encoding of a sum up to its latest total, which this is.
+    #[inline]
+    fn after(self, members: u16) -> Bytes<'static> {
+        Bytes::with_numbers(&members.to_be_bytes(), self.numbers())
+    }
+
     fn later(self, other: Versioned) -> Versioned {
         if other.version > self.version { other } else { self }
     }
@@ -115,6 +130,7 @@ impl Versioned {
 
 impl Sum {
     /// Parses the value of a record. Returns `None` if the value is not a sum.
+    #[inline]
     pub fn parse(value: &[u8]) -> Option<Sum> {
         let (members, rest) = value.split_first_chunk()?;
         let members = u16::from_be_bytes(*members);
@@ -161,8 +177,8 @@ impl Sum {
 
     /// The name of a sum that `writer` begins for `member`, with a number that it uses only once.
     /// The name holds the member's position too, because a field may consist of sums alone.
-    pub fn name(member: &[u8], position: u64, writer: Incarnation, unique: u64) -> Vec<u8> {
-        [member, [position, writer.0, unique].map(u64::to_be_bytes).as_flattened()].concat()
+    pub fn name(member: &[u8], position: u64, writer: Incarnation, unique: u64) -> Bytes<'static> {
+        Bytes::with_numbers(member, [position, writer.0, unique])
     }
 
     /// The position of the member that the sum with this name belongs to.
@@ -172,18 +188,61 @@ impl Sum {
     }
 
     /// Encodes the sum as the value of its record.
-    pub fn to_bytes(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(70);
-        bytes.extend_from_slice(&self.members.to_be_bytes());
-        write(self.latest, &mut bytes);
+    pub fn to_bytes(self) -> Bytes<'static> {
+        let mut bytes = self.latest.after(self.members);
         if self.reset.version > 0 {
             write(self.reset, &mut bytes);
         }
         if self.folded.version > 0 {
             write(self.folded, &mut bytes);
-            bytes.extend_from_slice(&self.folds.to_be_bytes());
+            bytes.extend(&self.folds.to_be_bytes());
         }
         bytes
+    }
+
+    /// Returns a short form of the value of a record, for a sum whose versions are close to `near`.
+    /// `None` if the value has none.
+    pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
+        let (members, rest) = value.split_first_chunk()?;
+        let (totals, folds) = rest.as_chunks();
+        (matches!(totals.len(), 1..4) && matches!(folds.len(), 0 | 4)).then_some(())?;
+        let members = u64::from(u16::from_be_bytes(*members));
+        let mut packed = Bytes::new();
+        packed
+            .push_number(members << 3 | (totals.len() as u64) << 1 | u64::from(!folds.is_empty()));
+        for Versioned { version, total } in totals.iter().copied().map(read) {
+            let whole = distance(i64::try_from(total.whole).ok()?.cast_unsigned(), 0);
+            let has_part = total.part.to_bits() != 0;
+            packed.push_number(distance(version, near));
+            packed.push_number(whole.checked_mul(2)? | u64::from(has_part));
+            if has_part {
+                // The last bytes of a float are mostly 0.
+                packed.push_number(total.part.to_bits().swap_bytes());
+            }
+        }
+        folds
+            .try_into()
+            .into_iter()
+            .for_each(|it| packed.push_number(u32::from_be_bytes(it).into()));
+        Some(packed)
+    }
+
+    /// Returns the value of which [`Sum::pack`] has made `packed`.
+    pub fn unpack(mut packed: &[u8], near: u64) -> Bytes<'static> {
+        let head = take_number(&mut packed);
+        let mut total = || {
+            let version = at_distance(take_number(&mut packed), near);
+            let whole = take_number(&mut packed);
+            let part = if whole & 1 == 1 { take_number(&mut packed).swap_bytes() } else { 0 };
+            let whole = at_distance(whole >> 1, 0).cast_signed().into();
+            Versioned { version, total: Total { whole, part: f64::from_bits(part) } }
+        };
+        let mut value = total().after((head >> 3) as u16);
+        (1..head >> 1 & 3).for_each(|_| write(total(), &mut value));
+        if head & 1 == 1 {
+            value.extend(&(take_number(&mut packed) as u32).to_be_bytes());
+        }
+        value
     }
 
     /// Merges two concurrent versions of one sum.
@@ -253,6 +312,7 @@ impl Sum {
     }
 }
 
+#[inline]
 fn read(bytes: [u8; 32]) -> Versioned {
     let (version, rest) = bytes.split_at(8);
     let (whole, part) = rest.split_at(16);
@@ -262,10 +322,8 @@ fn read(bytes: [u8; 32]) -> Versioned {
     Versioned { version: number(version), total }
 }
 
-fn write(value: Versioned, bytes: &mut Vec<u8>) {
-    bytes.extend_from_slice(&value.version.to_be_bytes());
-    bytes.extend_from_slice(&value.total.whole.to_be_bytes());
-    bytes.extend_from_slice(&value.total.part.to_bits().to_be_bytes());
+fn write(value: Versioned, bytes: &mut Bytes<'_>) {
+    bytes.extend(value.numbers().map(u64::to_be_bytes).as_flattened());
 }
 
 #[cfg(test)]
@@ -284,6 +342,7 @@ mod tests {
         let reopened = sum.reset().increased(ONE, 4, 3);
         for sum in [sum, sum.reset(), reopened, sum.sealed(2), reopened.sealed(2).folded(ONE)] {
             assert_eq!(Sum::parse(&sum.to_bytes()), Some(sum));
+            assert_eq!(Sum::unpack(&Sum::pack(&sum.to_bytes(), 9).unwrap(), 9), sum.to_bytes());
         }
         assert_eq!(Sum::parse(&[0; 31]), None);
     }

@@ -45,7 +45,7 @@ pub struct Pending<'a> {
 
 impl<'a> Pending<'a> {
     pub(super) fn of(record: Member<'a>) -> Pending<'a> {
-        let stored: Delivery<'_> = decode(record.value());
+        let stored: Delivery<'_> = decode(record.stored_value());
         let Delivery { consumer, time, count } =
             stored.converted(|at| record.offset.to_cluster(at));
         Pending {
@@ -61,7 +61,7 @@ impl<'a> Consumer<'a> {
     pub(super) fn of(record: Member<'a>) -> Consumer<'a> {
         let stored: Times = decode(record.value());
         let Times { seen, active } = stored.converted(|at| record.offset.to_cluster(at));
-        Consumer { name: Section::split(record.name()).1, seen, active }
+        Consumer { name: Section::split(record.stored_name()).1, seen, active }
     }
 }
 
@@ -125,7 +125,7 @@ impl Stream {
     }
 
     fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
-        let name = &record.name()[1..];
+        let name = &record.stored_name()[1..];
         let Definition { floor, generation, progress } = decode(record.value());
         let marks = self.below(mark_name(name, generation, &[]));
         let mut marks: Vec<(RunId, Mark)> =

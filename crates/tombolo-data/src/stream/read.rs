@@ -74,7 +74,7 @@ impl<'a> StreamEntry<'a> {
 }
 
 fn entry(record: Member<'_>) -> Option<StreamEntry<'_>> {
-    StreamEntry::parse(record.name(), record.value())
+    StreamEntry::parse(record.name(), record.stored_value())
 }
 
 impl Transaction<'_> {

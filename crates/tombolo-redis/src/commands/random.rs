@@ -83,7 +83,10 @@ pub(super) fn distinct<'m>(
     if count <= len / 8 || count == 1 {
         let mut names = BTreeSet::new();
         let draws = iter::from_fn(|| members.any(at.random()));
-        return draws.filter(|member| names.insert(member.name())).take(count).collect();
+        return draws
+            .filter(|member| names.insert(member.clone().into_name()))
+            .take(count)
+            .collect();
     }
     // Selection sampling (Knuth): each member is chosen with the share that is still wanted.
     let mut chosen = Vec::with_capacity(count.min(len));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tombolo_data::{CollectionType::Set, Member, Members, Transaction};
+use tombolo_data::{Bytes, CollectionType::Set, Member, Members, Transaction};
 
 use crate::{
     commands::{
@@ -165,22 +165,22 @@ impl Operation {
         at: &Transaction<'_>,
         sets: &'s [Members],
         most: usize,
-    ) -> Vec<&'s [u8]> {
+    ) -> Vec<Bytes<'s>> {
         // The names are sorted into a tree, which takes longer than the walk.
         let names = |set: &'s Members| {
-            set.iter().map(Member::name).take_while(|_| at.charge(16, 0).is_ok())
+            set.iter().map(Member::into_name).take_while(|_| at.charge(16, 0).is_ok())
         };
         let Some((first, others)) = sets.split_first() else { return Vec::new() };
         match self {
             Operation::Union => {
                 let all = sets.iter().flat_map(names);
                 let mut seen = BTreeSet::new();
-                all.filter(|name| seen.insert(*name)).take(most).collect()
+                all.filter(|name| seen.insert(name.clone())).take(most).collect()
             }
             Operation::Intersection => {
                 // The smallest set has the fewest members to look up in the others.
                 let smallest = sets.iter().min_by_key(|set| set.len()).unwrap_or(first);
-                let names = smallest.iter().map(|member| member.name());
+                let names = smallest.iter().map(Member::into_name);
                 names
                     .filter(|name| sets.iter().all(|set| set.get(name).is_some()))
                     .take(most)
@@ -190,8 +190,9 @@ impl Operation {
                 // Small sets are gathered into one, so that a name is not looked up in each.
                 let (small, large): (Vec<_>, Vec<_>) =
                     others.iter().partition(|set| set.len() < first.len());
-                let gathered: BTreeSet<&[u8]> = small.into_iter().flat_map(names).collect();
-                let names = first.iter().map(Member::name).filter(|name| !gathered.contains(name));
+                let gathered: BTreeSet<Bytes<'_>> = small.into_iter().flat_map(names).collect();
+                let names =
+                    first.iter().map(Member::into_name).filter(|name| !gathered.contains(name));
                 names
                     .filter(|name| large.iter().all(|set| set.get(name).is_none()))
                     .take(most)

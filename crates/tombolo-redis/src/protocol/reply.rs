@@ -336,8 +336,19 @@ impl Reply {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
+    #[inline]
     fn header(&mut self, kind: u8, length: usize) {
-        self.line(kind, Buffer::new().format(length).as_bytes());
+        // Most lengths are short, and a piece of a known size is appended without a call.
+        let digit = |number: usize| b'0' + number as u8;
+        match length {
+            _ if !self.has_room() => {}
+            0..10 => self.bytes.extend_from_slice(&[kind, digit(length), b'\r', b'\n']),
+            10..100 => {
+                let line = [kind, digit(length / 10), digit(length % 10), b'\r', b'\n'];
+                self.bytes.extend_from_slice(&line);
+            }
+            _ => self.line(kind, Buffer::new().format(length).as_bytes()),
+        }
     }
 
     fn line(&mut self, kind: u8, text: &[u8]) {

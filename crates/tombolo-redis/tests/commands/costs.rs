@@ -53,9 +53,9 @@ impl Work {
         Work { bytes: ALLOCATED.get() - before.bytes, visits: visits() - before.visits }
     }
 
-    /// Allows for a higher tree, and for a part of a map that happens to grow.
+    /// Allows for a higher tree, and for a page or a part of a map that happens to be built anew.
     fn is_about(self, smaller: Work) -> bool {
-        self.bytes <= 2 * smaller.bytes + 16_384 && self.visits <= 2 * smaller.visits + 64
+        self.bytes <= 2 * smaller.bytes + 65_536 && self.visits <= 2 * smaller.visits + 64
     }
 }
 

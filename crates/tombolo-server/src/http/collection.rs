@@ -87,7 +87,7 @@ fn by_rank(members: &Members, cursor: Option<&str>) -> Option<Page> {
         _ => &["field", "value"],
     };
     let ranked = members.range(first..end).zip(first..);
-    let rows = ranked.filter(|(member, _)| members.shows(*member)).map(row).collect();
+    let rows = ranked.filter(|(member, _)| members.shows(member)).map(row).collect();
     let next = (end < members.ranks()).then(|| end.to_string());
     Some(Page { columns, rows, members: length(members), next })
 }

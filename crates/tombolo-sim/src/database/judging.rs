@@ -60,10 +60,10 @@ impl World {
         let reader = tables.reader(self.database());
         let records = |(key, item): (&String, &Item)| {
             let found = reader.as_ref().and_then(|it| it.collection(key.as_bytes(), Millis(time)));
-            let parts = found.iter().flat_map(|found| found.entries()).map(|(part, _)| part);
+            let parts = found.iter().flat_map(|found| found.entries());
             let parts =
-                parts.filter(|part| part.role.of().map(|of| of as u8) == Some(item.of as u8));
-            parts.map(|part| part.to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
+                parts.filter(|part| part.role().of().map(|of| of as u8) == Some(item.of as u8));
+            parts.map(|part| part.key().to_bytes()).chain([key.clone().into()]).collect::<Vec<_>>()
         };
         let members = |key: &String| (key.clone(), self.members_shown(process, key, time));
         Before {

@@ -17,7 +17,7 @@ impl World {
     pub(super) fn members_shown(&self, process: usize, key: &str, time: u64) -> Vec<Dot> {
         let reader = self.procs[process].node.tables().reader(self.database());
         let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
-        found.iter().flat_map(|found| found.entries()).map(|(_, entry)| entry.dot).collect()
+        found.iter().flat_map(|found| found.entries()).map(|part| part.entry().dot).collect()
     }
 
     /// Records the members that the lifetimes among the writes `dots` of a client keep alive.

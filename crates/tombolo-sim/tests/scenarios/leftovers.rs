@@ -142,13 +142,17 @@ fn a_member_that_only_one_side_has_waits_for_the_renewal_of_the_other() {
 
 #[test]
 fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
+    let members =
+        ('a'..='z').map(|letter| letter.to_string().repeat(70)).collect::<Vec<_>>().join(" ");
     across_a_split(
         100_000,
         "send 0 SADD k0 0 ; PEXPIREAT k0 +200",
-        "send 0 SADD k0 a b c d e f g h i j k l m n o p q r s t u v w x y z
-         wait 300 \n records 0 27 \n gave-up 0 -
+        &format!(
+            "send 0 SADD k0 {members}
+         wait 300 \n records 0 28 \n gave-up 0 -
          short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 23 \n gave-up 0 leftovers",
+         records 0 27 \n gave-up 0 leftovers"
+        ),
         "",
     );
 }

@@ -60,6 +60,17 @@ fn a_policy_that_finds_nothing_to_evict_keeps_the_sides_apart() {
     );
 }
 
+#[test]
+fn a_sync_that_gets_only_what_was_evicted_is_not_repeated_for_ever() {
+    let expiring = "PEXPIREAT k0 +90000";
+    across_a_split(
+        "evict=volatile-lru",
+        "",
+        &format!("send 0 SET k0 a ; {expiring} ; SET k1 $ \n send 1 SET k2 $ ; SET k3 $"),
+        "held 1 0",
+    );
+}
+
 /// Heals a cache whose responses stall after `frames` frames in both directions.
 fn amid_the_merge_of_a_cache(during: &str, frames: usize, then: &str) {
     let script = format!(
@@ -109,5 +120,15 @@ fn the_lifetimes_of_deleted_collections_make_room_too() {
          short 0 \n send 0 SADD k2 a \n send 0 SADD k2 b \n send 0 SADD k3 a b
          records 0 4",
         "records 1 4",
+    );
+}
+
+#[test]
+fn collections_that_become_trees_in_a_merge_need_room_for_that() {
+    across_a_split(
+        "",
+        "",
+        "send 0 SADD k0 a ; SADD k1 a ; SADD k2 a \n send 1 RPUSH k0 a ; RPUSH k1 a ; RPUSH k2 a",
+        "held 0 1 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n joined 0 1",
     );
 }

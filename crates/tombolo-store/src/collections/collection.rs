@@ -1,226 +1,235 @@
 //! A consistent snapshot of one collection.
 
-use super::member::Members;
-use super::spread::Spread;
-use crate::page::{self, Page};
-use crate::record::Record;
+use super::large::Large;
+use super::members::Members;
+use super::shelf::{Shelf, State};
+use super::small::{self, Hidden, Small};
+use super::stored::{Slot, Stored};
+use crate::page::Kind;
+use crate::record::{Gone, Record};
 use crate::uses::used_again;
 use std::sync::Arc;
 use std::{borrow::Cow, iter, ops::Range};
 use tombolo_core::{EntryRef, Millis};
-use tombolo_data::encoding::{CollectionType, Extents, Lifetime, PartKey, Role, Tally};
-use tombolo_data::{self as data, Member, Sampled, Usage};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Tally};
+use tombolo_data::{self as data, Member, Part, Sampled, Usage};
 
-/// Overhead in bytes of a packed collection besides its page: a map slot and the allocator's
-/// header.
-const PAGE: usize = 24;
-
-/// Overhead in bytes of an unpacked collection, besides its members.
-const SPREAD: usize = 400;
-
-/// Overhead in bytes of a member that has its own record, besides name, value and key.
-const MEMBER: usize = 90;
-
-/// Number of records from which the memory of a large collection is estimated.
-const SAMPLE: usize = 64;
+/// Bytes that a collection takes beside its records: a slot of the map, and the heap's header.
+const OVERHEAD: usize = 24;
 
 /// All members under one key, and their lifetime.
 #[derive(Clone)]
-pub struct Collection(Form);
+pub struct Collection {
+    /// The record in the map. For a large collection it only gives the key and the level of use.
+    record: Record,
+    form: Form,
+    lifetime: Option<Lifetime>,
+    /// True if the fields of a hash have all expired. The table keeps them until they are swept.
+    lacks_hash: bool,
+    /// The type that readers see, and the number of its shelf if there are shelves.
+    first: Option<(CollectionType, usize)>,
+}
 
 #[derive(Clone)]
 enum Form {
-    /// A small collection, whose records are together in a page.
-    Packed(Packed),
-    /// A collection with a separate record for each member.
-    Spread(Spread),
-}
-
-/// A snapshot of a collection that is packed into a page.
-#[derive(Clone)]
-struct Packed {
-    page: Record,
-    members: Members,
-    lifetime: Option<Lifetime>,
-    /// True if the lifetime hides the members. In a page, either all members are hidden or none.
-    is_over: bool,
-}
-
-impl Packed {
-    /// The members that have a value, each with its newest entry.
-    fn entries(&self) -> impl Iterator<Item = (PartKey<'_>, EntryRef<'_>)> {
-        let page = Page::of(&self.page);
-        let part = move |name| PartKey::member(self.members.of(), page.key(), name);
-        page.members().map(move |(name, entry)| (part(name), entry))
-    }
-}
-
-impl From<Spread> for Collection {
-    fn from(spread: Spread) -> Collection {
-        Collection(Form::Spread(spread))
-    }
+    /// A small collection that is read where it lies. Its lifetime hides all members or none.
+    Packed {
+        is_over: bool,
+    },
+    /// Any other small collection, which was put on shelves for this read.
+    Unpacked(Arc<Large>),
+    Large(Arc<Large>),
 }
 
 impl Collection {
     /// An empty collection.
     pub(crate) fn new(key: &[u8]) -> Collection {
-        Spread::new(key.into()).into()
-    }
-
-    /// The collection in a page as it is at `now`. None if the page has neither members nor a
-    /// lifetime.
-    pub(crate) fn of_page(record: Record, now: impl FnOnce() -> Millis) -> Option<Collection> {
-        let page = Page::of(&record);
-        let lifetime = page.lifetime();
-        if page.len() == 0 && lifetime.is_none() {
-            return None;
+        let form = Form::Packed { is_over: false };
+        Collection {
+            record: Small::empty(key),
+            form,
+            lifetime: None,
+            lacks_hash: false,
+            first: None,
         }
-        let is_over = lifetime.is_some_and(|lifetime| page.is_over(lifetime, now()));
-        let members = Members::of_page(&record, page);
-        Some(Collection(Form::Packed(Packed { page: record, members, lifetime, is_over })))
     }
 
-    /// Returns the collection without a hash whose fields have all expired at `now`. The table
-    /// keeps their records until they are swept.
+    /// The collection in `record` as it is at `now`. `None` if it has neither members, not even
+    /// hidden ones, nor a lifetime.
     #[inline]
-    pub(crate) fn without_expired_hash(mut self: Arc<Self>, now: Millis) -> Arc<Collection> {
-        if self.shown().iter().any(|members| members.has_expired(now)) {
-            Arc::make_mut(&mut self).spread_mut().drop_hash();
+    pub(super) fn at(record: Record, now: Millis) -> Option<Collection> {
+        let large = Slot::of(&record).map(|slot| slot.at(now));
+        Collection::of(record, large, |_| now).without_expired_hash(now).unless_bare()
+    }
+
+    /// The collection in `record` as it is before its deadline, or as the last reader has left it.
+    pub(super) fn unexpired(record: Record) -> Option<Collection> {
+        let large = Slot::of(&record).map(Slot::get);
+        Collection::of(record, large, |lifetime| lifetime.floor).unless_bare()
+    }
+
+    /// Does the same as [`Collection::at`] for a snapshot.
+    pub(crate) fn captured(
+        Stored { record, mut large }: Stored,
+        now: Millis,
+    ) -> Option<Collection> {
+        let unsettled = large.as_mut().filter(|large| !large.is_settled(now));
+        unsettled.into_iter().for_each(|large| Arc::make_mut(large).settle(now));
+        Collection::of(record?, large, |_| now).without_expired_hash(now).unless_bare()
+    }
+
+    /// `now` gives the time for a small collection with a lifetime.
+    #[inline]
+    fn of(
+        record: Record,
+        large: Option<Arc<Large>>,
+        now: impl Fn(Lifetime) -> Millis,
+    ) -> Collection {
+        if let Some(large) = large {
+            let lifetime = large.lifetime();
+            return Collection::in_form(record, Form::Large(large), lifetime);
+        }
+        let small = Small::of(&record);
+        let lifetime = small.lifetime();
+        let form = match lifetime.map_or(Hidden::None, |it| small.hidden(it.cutoff(now(it)))) {
+            hidden if hidden != Hidden::Some && small.odd() == 0 => {
+                Form::Packed { is_over: hidden == Hidden::All }
+            }
+            _ => {
+                let mut large = small.to_large();
+                lifetime.inspect(|lifetime| large.settle(now(*lifetime)));
+                Form::Unpacked(Arc::new(large))
+            }
+        };
+        Collection::in_form(record, form, lifetime)
+    }
+
+    #[inline]
+    fn in_form(record: Record, form: Form, lifetime: Option<Lifetime>) -> Collection {
+        let mut found = Collection { record, form, lifetime, lacks_hash: false, first: None };
+        found.first = found.find(|_| true);
+        found
+    }
+
+    #[inline]
+    fn without_expired_hash(mut self, now: Millis) -> Collection {
+        if self.hash().is_some_and(|hash| hash.are_all_expired(now)) {
+            self.lacks_hash = true;
+            self.first = self.after(None);
         }
         self
     }
 
-    /// The collection with this index as it is at `now`.
-    pub(crate) fn at(mut index: Arc<Collection>, now: Millis) -> Arc<Collection> {
-        if index.spread().is_some_and(|spread| !spread.is_settled(now)) {
-            Arc::make_mut(&mut index).spread_mut().settle(now);
+    #[inline]
+    fn unless_bare(self) -> Option<Collection> {
+        let has_members = |large: &Large| large.shelves().iter().any(|it| it.state != State::Spare);
+        (self.first.is_some() || self.lifetime.is_some() || self.large().is_none_or(has_members))
+            .then_some(self)
+    }
+
+    #[inline]
+    fn large(&self) -> Option<&Large> {
+        match &self.form {
+            Form::Packed { .. } => None,
+            Form::Unpacked(large) | Form::Large(large) => Some(large),
         }
-        index
+    }
+
+    /// The members of the type `of` in the page, or on the shelf with the number `at`.
+    #[inline]
+    fn on(&self, (of, at): (CollectionType, usize)) -> Members<'_> {
+        let key = self.record.key();
+        match self.large().map(|large| &large.shelves()[at]) {
+            Some(shelf) => Members { of, key, rows: shelf.rows(), summary: Some(&shelf.summary) },
+            None => Members { of, key, rows: Small::of(&self.record).rows_of(of), summary: None },
+        }
+    }
+
+    /// Finds the first members that are not hidden, and whose type `is_wanted`.
+    #[inline]
+    fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
+        let Some(large) = self.large() else {
+            let of = Small::of(&self.record).members_of().filter(|of| is_wanted(*of))?;
+            return matches!(self.form, Form::Packed { is_over: false }).then_some((of, 0));
+        };
+        large.shelves().iter().enumerate().find_map(|(at, shelf)| match (shelf.kind, shelf.state) {
+            (Kind::Of(of), State::Shown) if is_wanted(of) => Some((of, at)),
+            _ => None,
+        })
+    }
+
+    /// The fields of a hash, even if they have all expired.
+    #[inline]
+    fn hash(&self) -> Option<Members<'_>> {
+        let found = match self.first {
+            Some((CollectionType::Hash, _)) => self.first,
+            Some((of, _)) if of > CollectionType::Hash && !self.lacks_hash => None,
+            _ => self.find(|of| of == CollectionType::Hash),
+        };
+        Some(self.on(found?))
+    }
+
+    /// Finds the members of the first type after `previous`.
+    fn after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
+        self.find(|of| Some(of) > previous && !(self.lacks_hash && of == CollectionType::Hash))
+    }
+
+    /// The members of the first type.
+    #[inline]
+    fn members(&self) -> Option<Members<'_>> {
+        Some(self.on(self.first?))
     }
 
     /// The members that are not hidden, by type.
-    fn shown(&self) -> &[Members] {
-        match &self.0 {
-            Form::Packed(packed) if packed.is_over || packed.members.is_empty() => &[],
-            Form::Packed(packed) => std::slice::from_ref(&packed.members),
-            Form::Spread(spread) => spread.shown(),
-        }
+    fn shown(&self) -> impl Iterator<Item = Members<'_>> {
+        iter::successors(self.first, |(of, _)| self.after(Some(*of))).map(|found| self.on(found))
+    }
+
+    /// Returns true if the lifetime leaves a member, even one whose own expiry has passed.
+    pub(super) fn has_members(&self) -> bool {
+        self.find(|_| true).is_some()
     }
 
     /// Returns true if the lifetime hides a member.
     pub(super) fn has_hidden_members(&self) -> bool {
-        match &self.0 {
-            Form::Packed(packed) => packed.is_over && !packed.members.is_empty(),
-            Form::Spread(spread) => spread.has_hidden(),
-        }
-    }
-
-    /// The members of the first type.
-    fn members(&self) -> Option<&Members> {
-        self.shown().first()
-    }
-
-    /// Changes the level of use, and returns the one before.
-    pub(crate) fn change_usage(&self, change: impl FnOnce(Usage) -> Usage) -> Usage {
-        match &self.0 {
-            Form::Packed(packed) => packed.page.change_usage(change),
-            Form::Spread(spread) => spread.usage.change(change),
-        }
+        let is_over = matches!(self.form, Form::Packed { is_over: true });
+        is_over || self.large().is_some_and(|large| large.in_state(State::Hidden).next().is_some())
     }
 
     /// Describes the collection for a search for victims, and changes its level of use by `age`.
     pub(crate) fn sampled(&self, age: &dyn Fn(Usage) -> Usage) -> Sampled<'_> {
-        let written = match &self.0 {
-            Form::Packed(packed) => packed.entries().map(|(_, entry)| entry.stamp.millis()).max(),
-            Form::Spread(spread) => Some(spread.newest),
-        };
+        let in_page =
+            || Small::of(&self.record).members()?.all().map(|row| row.stamp().millis()).max();
         Sampled {
-            key: data::Collection::key(self),
-            usage: self.change_usage(age),
-            written: written.unwrap_or_default(),
-            expires: data::Collection::lifetime(self).and_then(Lifetime::expires),
+            key: self.record.key(),
+            usage: self.record.change_usage(age),
+            written: self.large().map(Large::newest).or_else(in_page).unwrap_or_default(),
+            expires: self.lifetime.and_then(Lifetime::expires),
             bytes: data::Collection::bytes(self),
-        }
-    }
-
-    pub(super) fn spread(&self) -> Option<&Spread> {
-        match &self.0 {
-            Form::Packed(_) => None,
-            Form::Spread(spread) => Some(spread),
-        }
-    }
-
-    /// Returns a small or new collection after a change, if it fits a page then.
-    fn packed_with(
-        &self,
-        part: PartKey<'_>,
-        entry: Option<EntryRef<'_>>,
-        now: Millis,
-    ) -> Option<Collection> {
-        let before = match &self.0 {
-            Form::Packed(packed) => Some(&packed.page),
-            Form::Spread(spread) if spread.records == 0 && spread.is_bare() => None,
-            Form::Spread(_) => return None,
-        };
-        let after = page::changed(part.key, before, iter::once((part, entry.into_iter()))).ok()?;
-        let packed = after.and_then(|page| Collection::of_page(page, || now));
-        Some(packed.unwrap_or_else(|| Collection::new(part.key)))
-    }
-
-    /// Converts the collection to one record per member, and returns it for modification.
-    pub(super) fn spread_mut(&mut self) -> &mut Spread {
-        if let Form::Packed(packed) = &self.0 {
-            let page = Page::of(&packed.page);
-            let mut spread = Spread::new(page.key().into());
-            for record in page.records() {
-                if let Some(part) = PartKey::parse(record.key()) {
-                    // The writes of an open transaction have the number 0, and no marker can name
-                    // them.
-                    if record.events().iter().all(|event| event.entry().dot.seq > 0) {
-                        spread.count(part, &[], record.events());
-                    }
-                    spread.set(part, record.events());
-                }
-            }
-            self.0 = Form::Spread(spread);
-        }
-        match &mut self.0 {
-            Form::Spread(spread) => spread,
-            Form::Packed(_) => unreachable!("it was spread above"),
         }
     }
 }
 
 impl data::Collection for Collection {
     fn key(&self) -> &[u8] {
-        match &self.0 {
-            Form::Packed(packed) => packed.page.key(),
-            Form::Spread(spread) => spread.key(),
-        }
+        self.record.key()
     }
 
     fn lifetime(&self) -> Option<Lifetime> {
-        match &self.0 {
-            Form::Packed(packed) => packed.lifetime,
-            Form::Spread(spread) => spread.lifetime(),
-        }
+        self.lifetime
     }
 
     fn oldest(&self) -> Option<Millis> {
-        match &self.0 {
-            Form::Packed(packed) => {
-                packed.entries().map(|(_, it)| it.original().stamp.millis()).min()
-            }
-            Form::Spread(spread) => Some(spread.oldest).filter(|it| it.0 < u64::MAX),
-        }
+        let in_page = || Small::of(&self.record).members()?.all().map(|row| row.written()).min();
+        self.large().map_or_else(in_page, Large::oldest)
     }
 
     fn of(&self) -> Option<CollectionType> {
-        self.members().map(Members::of)
+        self.first.map(|(of, _)| of)
     }
 
     fn types(&self) -> usize {
-        self.shown().len()
+        self.shown().count()
     }
 
     fn count(&self) -> usize {
@@ -228,7 +237,8 @@ impl data::Collection for Collection {
     }
 
     fn expired(&self, now: Millis) -> usize {
-        self.members().map_or(0, |members| members.expired(now))
+        let fields = self.first.filter(|(of, _)| *of == CollectionType::Hash);
+        fields.map_or(0, |fields| self.on(fields).expired(now))
     }
 
     fn last_position(&self) -> u64 {
@@ -257,121 +267,125 @@ impl data::Collection for Collection {
         from: &[u8],
         to: &[u8],
     ) -> (usize, Box<dyn Iterator<Item = Member<'_>> + '_>) {
-        let (count, all) = self.members().map(|members| members.filed(number, from, to)).unzip();
-        (count.unwrap_or(0), Box::new(all.into_iter().flatten()))
+        let Some(members) = self.members() else { return (0, Box::new(iter::empty())) };
+        members.filed(number, from, to)
     }
 
     fn extents(&self) -> Cow<'_, Extents> {
         self.members().map(Members::extents).unwrap_or_default()
     }
 
+    fn nth(&self, rank: usize) -> Option<Member<'_>> {
+        self.members()?.nth(rank)
+    }
+
+    fn values(&self, ranks: Range<usize>, see: &mut dyn FnMut(&[u8]) -> bool) {
+        let Some(members) = self.members() else { return };
+        members.rows.range(ranks, |row| see(&row.value().unwrap_or_default())).all(|it| it);
+    }
+
     fn range(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
         let Some(members) = self.members() else { return Box::new(iter::empty()) };
-        Box::new(members.range(ranks))
+        members.range(ranks)
     }
 
     fn range_back(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member<'_>> + '_> {
         let Some(members) = self.members() else { return Box::new(iter::empty()) };
-        Box::new(members.range_back(ranks))
+        members.range_back(ranks)
     }
 
     fn scan(&self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
         self.members().map_or(0, |members| members.scan(cursor, count, see))
     }
 
-    fn base(&self, name: &[u8]) -> Option<&[u8]> {
-        self.members()?.set_value(name)
+    fn base(&self, name: &[u8]) -> Option<Bytes<'_>> {
+        self.members()?.base(name)
     }
 
-    fn remnants(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)> {
-        let Some(spread) = self.spread() else { return Vec::new() };
-        let all = spread.shown().iter().chain(spread.dropped.as_deref());
-        let records =
-            all.filter_map(|members| members.summed(name)).flat_map(|it| it.remnants(now));
-        records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry()))).collect()
+    fn remnants(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
+        let hash = self.hash().filter(|hash| hash.expired(now) > 0);
+        hash.and_then(|it| it.summed(name, |it| it.remnants(now).cloned().collect()))
+            .unwrap_or_default()
     }
 
-    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<(PartKey<'_>, EntryRef<'_>)> {
-        let Some(summed) = self.members().and_then(|it| it.summed(name)) else { return Vec::new() };
-        let records = summed.lapsed(now);
-        records.filter_map(|record| Some((PartKey::parse(record.key())?, record.entry()))).collect()
+    fn lapsed(&self, name: &[u8], now: Millis) -> Vec<Part<'_>> {
+        let members = self.members().filter(|members| members.rows.may_expire());
+        members
+            .and_then(|it| it.summed(name, |it| it.lapsed(now).cloned().collect()))
+            .unwrap_or_default()
     }
 
     fn has_sums(&self) -> bool {
         self.members().is_some_and(Members::has_sums)
     }
 
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&'c [u8], EntryRef<'c>)) {
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) {
         self.members().into_iter().for_each(|members| members.sums(name, see));
     }
 
-    fn entries(&self) -> Box<dyn Iterator<Item = (PartKey<'_>, EntryRef<'_>)> + '_> {
-        match &self.0 {
-            Form::Packed(packed) if packed.is_over => Box::new(iter::empty()),
-            Form::Packed(packed) => Box::new(packed.entries()),
-            Form::Spread(spread) => Box::new(spread.entries()),
-        }
+    fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+        Box::new(self.shown().flat_map(|members| members.rows.parts(members.key)))
     }
 
-    fn remains(&self) -> Box<dyn Iterator<Item = PartKey<'_>> + '_> {
-        match &self.0 {
-            Form::Packed(packed) if !packed.is_over => Box::new(iter::empty()),
-            Form::Packed(packed) => Box::new(packed.entries().map(|(part, _)| part)),
-            Form::Spread(spread) => Box::new(spread.remains()),
-        }
-    }
-
-    fn tally(&self) -> Option<&Tally> {
-        self.spread().map(Spread::tally)
-    }
-
-    fn fingerprint(&self) -> u64 {
-        self.shown().iter().map(Members::fingerprint).fold(0, u64::wrapping_add)
-    }
-
-    fn bytes(&self) -> usize {
-        let size = |(part, entry): (PartKey<'_>, EntryRef<'_>)| {
-            MEMBER + part.key.len() + part.name.len() + entry.value.map_or(0, <[u8]>::len)
-        };
-        match &self.0 {
-            Form::Packed(packed) => PAGE + packed.page.length(),
-            Form::Spread(spread) => {
-                let sizes: Vec<usize> = spread.entries().take(SAMPLE).map(size).collect();
-                let records =
-                    if sizes.len() < SAMPLE { sizes.len() } else { self.count().max(SAMPLE) };
-                SPREAD + sizes.iter().sum::<usize>() * records / sizes.len().max(1)
+    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+        let key = self.record.key();
+        match &self.form {
+            Form::Packed { is_over: false } => Box::new(iter::empty()),
+            Form::Packed { is_over: true } => {
+                let hidden = Small::of(&self.record).members_of().map(|of| self.on((of, 0)));
+                Box::new(hidden.into_iter().flat_map(|members| members.rows.parts(key)))
+            }
+            Form::Unpacked(large) | Form::Large(large) => {
+                let shelves = large.in_state(State::Hidden).chain(large.in_state(State::Reset));
+                Box::new(shelves.flat_map(|shelf| shelf.rows().parts(key)))
             }
         }
     }
 
+    fn tally(&self) -> Option<&Tally> {
+        if let Form::Large(large) = &self.form { Some(large.tally()) } else { None }
+    }
+
+    fn fingerprint(&self) -> u64 {
+        self.shown().map(Members::fingerprint).fold(0, u64::wrapping_add)
+    }
+
+    fn bytes(&self) -> usize {
+        let shelves = if let Form::Large(large) = &self.form { large.bytes() } else { 0 };
+        OVERHEAD + self.record.length() + shelves
+    }
+
     fn lifetime_bytes(&self) -> usize {
-        match &self.0 {
-            Form::Packed(packed) => packed.page.length(),
-            Form::Spread(spread) => spread.lifetime_bytes,
-        }
+        let Form::Large(large) = &self.form else { return self.record.length() };
+        large.shelves().iter().filter(|shelf| shelf.kind == Kind::Lifetime).map(Shelf::bytes).sum()
     }
 
     fn note_use(&self) {
-        self.change_usage(used_again);
+        self.record.change_usage(used_again);
     }
 
     fn with(
-        mut self: Arc<Self>,
+        self: Arc<Self>,
         part: PartKey<'_>,
         entry: Option<EntryRef<'_>>,
         now: Millis,
     ) -> Arc<dyn data::Collection> {
-        if let Some(packed) = self.packed_with(part, entry, now) {
-            return Arc::new(packed).without_expired_hash(now);
-        }
-        let record = entry.map(|entry| Record::new(&part.to_bytes(), entry));
-        let spread = Arc::make_mut(&mut self).spread_mut();
-        match part.role {
-            // The transaction's own marker covers all that it has not deleted otherwise.
-            Role::Cleared => drop(spread.take_members()),
-            _ => spread.set(part, record.as_slice()),
-        }
-        spread.settle(now);
-        self.without_expired_hash(now)
+        let Collection { record, form, .. } = Arc::unwrap_or_clone(self);
+        let mut large = match form {
+            Form::Large(large) => large,
+            _ => match small::replaced(Some(&record), part, &mut Gone::All(None), entry) {
+                Ok(small) => {
+                    let record = small.unwrap_or_else(|| Small::empty(part.key));
+                    return Arc::new(
+                        Collection::of(record, None, |_| now).without_expired_hash(now),
+                    );
+                }
+                Err(_) => Arc::new(Small::of(&record).to_large()),
+            },
+        };
+        let own = Arc::make_mut(&mut large);
+        own.overlay(part, entry);
+        own.settle(now);
+        Arc::new(Collection::of(record, Some(large), |_| now).without_expired_hash(now))
     }
 }

@@ -23,7 +23,7 @@ mod order;
 
 use crate::sync::{Arc, AtomicPtr, Collector, Guard, LocalGuard, Ordering};
 use array::{Array, At};
-pub(crate) use order::MEMBERS;
+pub(crate) use order::POSITIONS;
 use order::{HashOrder, PART_BITS};
 use std::cell::Cell;
 use std::iter;

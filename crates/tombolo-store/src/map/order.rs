@@ -6,11 +6,9 @@
 use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 use std::hash::{Hash, Hasher};
-use tombolo_data::encoding::PartKey;
 
-/// The position at which a walk leaves the keys of users, and meets the records of collections. So
-/// a search for keys never passes over members, however many there are.
-pub(crate) const MEMBERS: u64 = 1 << 63;
+/// Number of positions that keys have. Cursors of scans depend on it, and all releases share them.
+pub(crate) const POSITIONS: u64 = 1 << 63;
 
 /// Number of bits of a hash that select a part of a shard.
 pub(super) const PART_BITS: u32 = 6;
@@ -49,7 +47,7 @@ impl HashOrder {
     pub(super) fn hash(&self, key: &[u8]) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.seed, &self.shared);
         key.hash(&mut hasher);
-        hasher.finish() >> 1 | if PartKey::parse(key).is_some() { MEMBERS } else { 0 }
+        hasher.finish() >> 1
     }
 
     /// The position of a hash in a walk.

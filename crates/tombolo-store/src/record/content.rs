@@ -1,10 +1,34 @@
 //! Content of a key: usually a single event, but there can also be siblings or a pending batch.
 
 use super::Record;
+use std::any::Any;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{Dot, EntryRef};
+
+/// The events of a key that a change removes.
+pub(crate) enum Gone<'a> {
+    These(&'a [Dot]),
+    /// All events. The function, if there is one, gets each of them once.
+    All(Option<&'a mut dyn FnMut(EntryRef<'_>)>),
+}
+
+impl Gone<'_> {
+    #[inline]
+    pub(crate) fn has(&self, dot: Dot) -> bool {
+        !matches!(self, Gone::These(dots) if !dots.contains(&dot))
+    }
+
+    /// Returns true if `event` is removed. Call this once for each event.
+    #[inline]
+    pub(crate) fn takes(&mut self, event: EntryRef<'_>) -> bool {
+        if let Gone::All(Some(see)) = self {
+            see(event);
+        }
+        self.has(event.dot)
+    }
+}
 
 /// The content of a key that does not hold exactly one event.
 #[derive(Clone)]
@@ -13,6 +37,8 @@ pub(crate) enum Rare {
     Siblings(Box<[Record]>),
     /// A change that belongs to a batch.
     Pending(Pending),
+    /// No event, but an object that belongs to the key: a large collection.
+    Attached(Arc<dyn Any + Send + Sync>),
 }
 
 /// The content of a key before and after a batch. Neither of the two is pending itself.
@@ -48,7 +74,7 @@ impl Record {
     /// The events after the last change, even if its batch is not committed. For the writer.
     pub(crate) fn events(&self) -> &[Record] {
         match self.as_rare() {
-            None => slice::from_ref(self),
+            None | Some(Rare::Attached(_)) => slice::from_ref(self),
             Some(Rare::Siblings(siblings)) => siblings,
             Some(Rare::Pending(pending)) => pending.after.as_ref().map_or(&[], Record::events),
         }
@@ -65,7 +91,7 @@ impl Record {
     /// Returns true if readers may find a value: of a batch, before its commit or after.
     pub(crate) fn has_value(&self) -> bool {
         match self.as_rare() {
-            None => self.entry().value.is_some(),
+            None | Some(Rare::Attached(_)) => self.entry().value.is_some(),
             Some(Rare::Siblings(siblings)) => siblings.iter().any(Record::has_value),
             Some(Rare::Pending(Pending { before, after, .. })) => {
                 before.iter().chain(after).any(Record::has_value)
@@ -92,7 +118,7 @@ impl Record {
     pub(crate) fn replaced(
         key: &[u8],
         old: Option<&Record>,
-        gone: &[Dot],
+        gone: &mut Gone<'_>,
         new: Option<EntryRef<'_>>,
     ) -> Option<Record> {
         let new = new.map(|new| Record::new(key, new));
@@ -101,7 +127,7 @@ impl Record {
             new.continue_use(old);
         }
         let old = old.map_or(&[][..], Record::events);
-        let mut kept = old.iter().filter(|event| !gone.contains(&event.entry().dot)).peekable();
+        let mut kept = old.iter().filter(|event| !gone.takes(event.entry())).peekable();
         if kept.peek().is_none() {
             return new;
         }

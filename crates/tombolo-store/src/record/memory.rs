@@ -4,10 +4,15 @@
 //! size to a reference-counted object of variable length. With safe types, a record took three
 //! allocations. A single one saves a fifth of the memory, and one fetch from memory on every read.
 //!
-//! Records are immutable. Their memory is managed by `count` alone, as in an `Arc`: the last owner
-//! frees the record. The highest bits of `count` say how much the record is used, for eviction.
+//! A shared record is immutable. Its memory is managed by `count` alone, as in an `Arc`: the last
+//! owner frees the record. The highest bits of `count` say how much the record is used, for
+//! eviction.
 
 #![allow(unsafe_code, reason = "see above; everything unsafe here stays behind `Record`")]
+
+mod pages;
+
+pub(crate) use pages::{Edit, Filler};
 
 use super::Rare;
 use crate::block;
@@ -34,6 +39,11 @@ const LONG: u8 = 16;
 const OWNER: u8 = 32;
 /// Flag: the event is a renewal. Its original lies in 16 bytes after the owner.
 const ORIGINAL: u8 = 64;
+/// Flag: the block has some room behind the value, which changes in place.
+const ROOMY: u8 = 128;
+
+/// Spacing of the lengths of roomy blocks, in bytes.
+const ROOM: usize = 128;
 
 /// Place of the level of use in `count`. A field of its own would make every record longer.
 const USE: u32 = u32::BITS - Usage::BITS;
@@ -107,16 +117,25 @@ impl Record {
             ..Header::empty()
         };
         let extra = Extra::Event { expires, owner, original };
-        Record::allocate(header, extra, key, entry.value.unwrap_or_default())
+        let value = entry.value.unwrap_or_default();
+        Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
     /// Creates a record for a key that does not hold exactly one event.
     pub(crate) fn rare(key: &[u8], rare: Rare) -> Record {
         let rare = Box::into_raw(Box::new(rare));
-        Record::allocate(Header::empty(), Extra::Rare(rare), key, &[])
+        Record::allocate(Header::empty(), Extra::Rare(rare), key, 0, |_| ())
     }
 
-    fn allocate(mut header: Header, extra: Extra, key: &[u8], value: &[u8]) -> Record {
+    /// Creates a record whose value has the `length` bytes that `fill` puts.
+    #[inline]
+    fn allocate(
+        mut header: Header,
+        extra: Extra,
+        key: &[u8],
+        length: usize,
+        fill: impl FnOnce(&mut Filler<'_>),
+    ) -> Record {
         header.flags |= match extra {
             Extra::Event { expires, owner, original } => {
                 let expires = expires.map_or(0, |_| EXPIRES);
@@ -128,9 +147,9 @@ impl Record {
             Ok(length) => header.key = length,
             Err(_) => header.flags |= LONG,
         }
-        header.value = u32::try_from(value.len()).expect("a value is shorter than 4 GiB");
+        header.value = u32::try_from(length).expect("a value is shorter than 4 GiB");
         let key_at = key_at(header.flags);
-        let record = block::take(key_at + key.len() + value.len());
+        let record = block::take(block_length(header.flags, key_at + key.len() + length));
         // SAFETY: The block has room for the header, the optional data included in `key_at`, the
         // key and the value. Nothing else refers to it yet.
         unsafe {
@@ -152,8 +171,8 @@ impl Record {
                 record.add(key_at - 4).cast::<u32>().write_unaligned(length);
             }
             record.add(key_at).copy_from_nonoverlapping(NonNull::from(key).cast(), key.len());
-            let value_at = record.add(key_at + key.len());
-            value_at.copy_from_nonoverlapping(NonNull::from(value).cast(), value.len());
+            let value = record.add(key_at + key.len()).cast().as_ptr();
+            Filler::fill(slice::from_raw_parts_mut(value, length), fill);
         }
         Record(record.cast())
     }
@@ -170,12 +189,12 @@ impl Record {
         if let Some(rare) = self.as_rare() {
             let copy = match rare {
                 Rare::Siblings(all) => Rare::Siblings(all.iter().map(Record::copy).collect()),
-                Rare::Pending(_) => rare.clone(),
+                Rare::Pending(_) | Rare::Attached(_) => rare.clone(),
             };
             return Record::rare(self.key(), copy);
         }
         let length = self.length();
-        let copy = block::take(length);
+        let copy = block::take(block_length(self.header().flags, length));
         let header = self.header();
         let count = AtomicU32::new(header.count.load(Ordering::Relaxed) & !REFERENCES | 1);
         // SAFETY: The block is new and has the same length. All that follows the header is plain
@@ -319,6 +338,13 @@ impl Record {
     }
 }
 
+/// Returns the length of the block for a record of `length` bytes.
+#[inline]
+fn block_length(flags: u8, length: usize) -> usize {
+    // The heap puts 8 bytes before each block.
+    if flags & ROOMY == 0 { length } else { (length + 8).next_multiple_of(ROOM) - 8 }
+}
+
 /// The place of the owner, if there is one.
 #[inline]
 fn owner_at(flags: u8) -> usize {
@@ -360,7 +386,7 @@ impl Drop for Record {
         }
         // All accesses by other owners must happen before the memory is freed.
         fence(Ordering::Acquire);
-        let length = self.length();
+        let length = block_length(self.header().flags, self.length());
         // SAFETY: This was the last reference. The length is computed from the same fields as at
         // the allocation, so it is equal, and the box is dropped once.
         unsafe {

@@ -1,25 +1,24 @@
 //! The write handle of a table.
 
-use crate::block;
+mod batch;
+mod compacting;
+mod parts;
+
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{Changing, Cleared, Collections};
-use crate::heap::Compaction;
+use crate::collections::{self, Cleared, Collections};
 use crate::index::Index;
-use crate::map::{Map, Step, Writer};
-use crate::page::{self, Page, Unfit};
+use crate::map::{Map, Writer};
 use crate::reader::Reader;
-use crate::record::{Rare, Record};
+use crate::record::{Gone, Record};
 use crate::records::Records;
 use crate::uses::{self, Uses};
 use crate::view::Lens;
-use crate::walk;
-use foldhash::fast::RandomState;
-use indexmap::IndexMap;
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
+use batch::Batch;
+use compacting::Moving;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Dot, EntryRef, Incarnation, Millis, Original, Stamp, Store, VersionVector};
+use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector};
 use tombolo_data::Arrivals;
 use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
 
@@ -32,25 +31,12 @@ const SHARD_BITS: u32 = 8;
 /// Number of slot groups that one step of a walk over records examines: about 300 records.
 const STEP: u64 = 64;
 
-/// Number of slot groups that one step of a walk over pages examines. A page has up to a few
-/// hundred records in 2 KiB.
+/// Number of slot groups that one step of a walk over collections examines.
 const PAGES_STEP: u64 = 2;
-
-/// Minimum number of records that a step of a walk examines, even if it must cross small shards.
-const ENOUGH: usize = 256;
 
 /// Bytes of removed records after which their memory is freed. Small records are freed sooner, in
 /// groups of a fixed number.
 const REMOVED: usize = 512 << 10;
-
-/// Number of changed records beyond which a collection cannot fit a page.
-const MANY: usize = 1_024;
-
-/// Number of changed records for which a batch has room at its beginning.
-const USUAL_BATCH: usize = 14;
-
-/// Number of records by which a commit fetches slots ahead of their use.
-const AHEAD: usize = 8;
 
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -78,9 +64,8 @@ impl Records {
             is_catching_up: false.into(),
             strings: 0.into(),
             changes: 0.into(),
-            collections: Collections::new(Arc::clone(&pages)),
+            collections: Collections::new(pages),
             map,
-            pages,
             index,
             lens: Lens::default(),
             bytes: AtomicUsize::default(),
@@ -91,7 +76,8 @@ impl Records {
             writer,
             pages: pages_writer,
             removed: 0,
-            batch: None,
+            batch: Batch::default(),
+            moving: Moving::default(),
             arrivals: Arrivals::default(),
             captures: Captures::default(),
             cleared: Cleared::default(),
@@ -106,10 +92,12 @@ impl Records {
 pub struct ConcurrentStore {
     records: Arc<Records>,
     writer: Writer<Record>,
+    /// The collections, by their keys.
     pages: Writer<Record>,
     /// Number of bytes of records that were removed and are perhaps not freed yet.
     removed: usize,
-    batch: Option<Batch>,
+    batch: Batch,
+    moving: Moving,
     arrivals: Arrivals,
     captures: Captures,
     cleared: Cleared,
@@ -117,76 +105,37 @@ pub struct ConcurrentStore {
     is_committing: bool,
 }
 
-/// The changes of a batch that is not committed: the future content of each key. The maps change
-/// only at the commit, and each key once. Otherwise a reader could read an intermediate state of a
-/// key and take it for the result.
-///
-/// The keys keep the order of their writes. That is often the order of an index, and puts a clear
-/// marker before the members that follow it, where it is cheapest.
-type Batch = IndexMap<Box<[u8]>, Option<Record>, RandomState>;
-
 impl ConcurrentStore {
     /// Number of bytes of all values, as [`Reader::bytes`] returns it.
     pub fn bytes(&self) -> usize {
         self.records.bytes.load(Ordering::Relaxed)
     }
 
-    /// Begins a capture of the table as it is now, in constant time. `clock` is the table's latest
-    /// stamp. The capture fails once it holds `room` bytes of what writers have replaced.
-    pub fn capture(&mut self, grain: Grain, clock: Stamp, room: usize) -> Capture {
-        assert!(self.batch.is_none(), "a capture holds whole batches");
-        self.captures.begin(&self.records, grain, clock, room)
+    /// Begins a capture of the table as it is now, in constant time. The capture fails once it
+    /// holds `room` bytes of what writers have replaced.
+    pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
+        assert!(!self.batch.is_open, "a capture holds whole batches");
+        self.captures.begin(&self.records, grain, room)
     }
 
-    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
-    /// closed arenas. Returns the start of the next step, or `None` at the end.
-    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
-        block::clear_cache();
-        let (is_page, position) = walk::split(from);
-        let map = if is_page { &mut self.pages } else { &mut self.writer };
-        let collections = &self.records.collections;
-        map.move_slots(position, |slots| compaction.moves(slots));
-        let Step { items, next } = map.step(position);
-        let mut moved = |old: &Record| {
-            // A member with increments is shown as a further record, which is made anew with a sum.
-            let sum = PartKey::parse(old.key()).filter(|part| part.role.is_sum() && !is_page);
-            let shown = sum.and_then(|sum| collections.address_of_total(sum));
-            let is_renewed = shown.is_some_and(|shown| compaction.moves(shown));
-            old.moved(compaction).or_else(|| is_renewed.then(|| old.clone()))
-        };
-        let copies: Vec<Record> = items.filter_map(|(_, old)| moved(&old)).collect();
-        copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
-        if next.is_none() {
-            map.free_removed();
+    /// Removes the events `gone` of the record `key`, and adds `new`.
+    fn substitute(&mut self, key: &[u8], gone: &mut Gone<'_>, new: Option<EntryRef<'_>>) {
+        let part = PartKey::parse(key);
+        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
+        self.arrivals.note(key, new.and_then(|entry| entry.value));
+        match part {
+            Some(part) => self.replace_part(key, part, gone, new),
+            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
+            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
         }
-        // Update the indexes of large collections, which refer to the old records of their members.
-        let records = Arc::clone(&self.records);
-        for copy in copies.iter().filter(|copy| !is_page && copy.key().starts_with(&RESERVED)) {
-            self.index(&mut records.collections.change(), copy.key(), Some(copy));
-        }
-        walk::after(is_page, next)
     }
 
-    /// Updates the index of collections after a change of the record `key`, which was `old`.
-    fn index(&mut self, collections: &mut Changing<'_>, key: &[u8], old: Option<&Record>) {
-        let stored = |key: &[u8]| self.writer.get(key).as_deref().cloned();
-        collections.follow(key, old, stored, &mut self.cleared);
-    }
-
-    /// Replaces the record of a key with the result of `change`. Returns the old record if it
-    /// belongs to a collection.
-    fn change(
-        &mut self,
-        key: &[u8],
-        change: impl FnOnce(Option<&Record>) -> Option<Record>,
-    ) -> Option<Record> {
-        let index = self.records.index.as_ref();
-        let is_part = key.starts_with(&RESERVED);
+    /// Replaces the record of a key that belongs to no collection with the result of `change`.
+    fn change(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
         let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
         let place = self.writer.place(key);
         let old = place.get();
         let new = change(old.as_deref());
-        let part = old.as_deref().filter(|_| is_part).cloned();
         let was = is_listed(old.as_deref());
         let is = is_listed(new.as_ref());
         let before = old.as_deref().map_or(0, Record::size);
@@ -196,53 +145,25 @@ impl ConcurrentStore {
             Some(record) => place.put(record),
             None => place.remove(),
         }
-        if !is_part && was != is {
+        if was != is && !key.starts_with(&RESERVED) {
             let strings = self.records.strings.load(Ordering::Relaxed) + usize::from(is);
             self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
             self.records.collections.note_string(key, is);
         }
-        match index {
+        match &self.records.index {
             Some(index) if is && !was => index.insert(key),
             Some(index) if was && !is => index.remove(key),
             _ => {}
         }
         self.count_bytes(before, after);
-        part
-    }
-
-    /// Replaces the page of a collection with the result of `change`.
-    fn change_page(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
-        let collections = &self.records.collections;
-        let place = self.pages.place(key);
-        let old = place.get();
-        let had = old.is_some();
-        let new = change(old.as_deref());
-        let before = old.as_deref().map_or(0, Record::size);
-        let after = new.as_ref().map_or(0, Record::size);
         self.records.count_change(self.is_committing);
-        match new {
-            Some(page) => {
-                if !had {
-                    collections.add_page();
-                }
-                place.put(page);
-            }
-            None => {
-                place.remove();
-                if had {
-                    collections.remove_page();
-                }
-            }
-        }
-        self.count_bytes(before, after);
+        self.note_removed(before);
     }
 
     /// Updates the byte count for a changed key.
-    fn count_bytes(&mut self, before: usize, after: usize) {
+    fn count_bytes(&self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
-        self.records.count_change(self.is_committing);
-        self.note_removed(before);
     }
 
     /// Frees the removed records once enough bytes of them have accumulated.
@@ -255,134 +176,9 @@ impl ConcurrentStore {
         }
     }
 
-    /// Returns true if the records of the collection `key` belong in a page: it is packed or new,
-    /// and the table has no ordered index.
-    fn is_packed(&self, key: &[u8]) -> bool {
-        let is_new = || !self.records.collections.is_spread(key);
-        self.records.index.is_none() && (self.pages.get(key).is_some() || is_new())
-    }
-
-    /// Returns what [`Store::replace`] makes of the record of `key`, without an open batch.
-    fn replaced(&self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) -> Option<Record> {
-        if let Some(part) = PartKey::parse(key)
-            && let Some(page) = self.pages.get(part.key)
-        {
-            let kept = Page::of(&page).events_of(part).filter(|event| !gone.contains(&event.dot));
-            return page::record(key, kept.chain(new));
-        }
-        Record::replaced(key, self.writer.get(key).as_deref(), gone, new)
-    }
-
-    /// Replaces events of a record inside its collection's page, and creates the page if needed.
-    fn replace_in_page(
-        &mut self,
-        part: PartKey<'_>,
-        gone: &[Dot],
-        new: Option<EntryRef<'_>>,
-    ) -> Result<(), Unfit> {
-        let before = self.pages.get(part.key);
-        let events =
-            before.as_deref().map(|page| Page::of(page).events_of(part)).into_iter().flatten();
-        let events = events.filter(|event| !gone.contains(&event.dot)).chain(new);
-        let after = page::changed(part.key, before.as_deref(), iter::once((part, events)))?;
-        self.count_page(part.key, before.as_deref(), after.as_ref());
-        self.change_page(part.key, |_| after);
-        Ok(())
-    }
-
-    fn count_page(&self, key: &[u8], before: Option<&Record>, after: Option<&Record>) {
-        self.records.collections.count_page(key, before, after, || self.has_string(key));
-    }
-
     fn has_string(&self, key: &[u8]) -> bool {
         self.writer.get(key).is_some_and(|string| string.has_value())
     }
-
-    /// Splits the changes of a batch by where they are stored.
-    fn sort(&self, batch: Batch) -> Sorted {
-        let mut sorted = Sorted::default();
-        let mut by_collection: BTreeMap<Box<[u8]>, Changes> = BTreeMap::new();
-        for (key, after) in batch {
-            let Some(part) = PartKey::parse(&key) else {
-                sorted.strings.push((key, after));
-                continue;
-            };
-            match by_collection.get_mut(part.key) {
-                Some(parts) => parts.push((key, after)),
-                None => drop(by_collection.insert(part.key.into(), vec![(key, after)])),
-            }
-        }
-        for (key, mut parts) in by_collection {
-            if self.is_packed(&key) {
-                let before = self.pages.get(&key);
-                let after = packed(&key, before.as_deref(), &mut parts);
-                if after.is_err() {
-                    let old = before.iter().flat_map(|page| Page::of(page).records());
-                    // A capture has these members in the page, and must not find them again.
-                    let old = old.inspect(|old| self.captures.keep(&self.records, old.key()));
-                    let mut old: BTreeMap<Box<[u8]>, _> =
-                        old.map(|record| (record.key().into(), Some(record))).collect();
-                    parts.iter().for_each(|(key, _)| drop(old.remove(key)));
-                    sorted.parts.extend(old);
-                    sorted.parts.append(&mut parts);
-                }
-                sorted.pages.push((key, after.unwrap_or_default()));
-            } else {
-                sorted.parts.append(&mut parts);
-            }
-        }
-        sorted
-    }
-
-    /// Changes records of large collections, and the index with them.
-    fn change_parts(&mut self, collections: &mut Changing<'_>, parts: &mut Changes) {
-        let is_large = parts.len() > LARGE_BATCH;
-        for at in 0..parts.len() {
-            if is_large {
-                collections.admit_readers(&parts[at].0);
-            }
-            if let Some((later, _)) = parts.get(at + AHEAD) {
-                self.records.map.pin().approach(self.records.map.hash(later));
-            }
-            let (key, after) = &mut parts[at];
-            let old = self.change(key, |_| after.take());
-            self.index(collections, key, old.as_ref());
-        }
-    }
-}
-
-/// Number of members in a batch beyond which readers do not wait for its end.
-const LARGE_BATCH: usize = 1_024;
-
-/// The new records of some keys; `None` removes the key.
-type Changes = Vec<(Box<[u8]>, Option<Record>)>;
-
-/// The changes of a batch, by where they are stored.
-#[derive(Default)]
-struct Sorted {
-    /// The records that belong to no collection.
-    strings: Changes,
-    /// The pages of small collections.
-    pages: Changes,
-    /// The records of large collections.
-    parts: Changes,
-}
-
-/// Returns the page of the collection `key` after changes of its records.
-fn packed(
-    key: &[u8],
-    before: Option<&Record>,
-    parts: &mut Changes,
-) -> Result<Option<Record>, Unfit> {
-    if parts.len() > MANY {
-        return Err(Unfit);
-    }
-    parts.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-    let changes = parts.iter().filter_map(|(key, after)| {
-        let events = after.iter().flat_map(Record::events).map(Record::entry);
-        Some((PartKey::parse(key)?, events))
-    });
-    page::changed(key, before, changes)
 }
 
 impl AsMut<Arrivals> for ConcurrentStore {
@@ -401,105 +197,42 @@ impl Default for ConcurrentStore {
 
 impl Store for ConcurrentStore {
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        if let Some(record) = self.batch.as_ref().and_then(|batch| batch.get(key)) {
-            record.iter().flat_map(Record::events).for_each(|event| see(event.entry()));
-        } else if let Some(part) = PartKey::parse(key)
-            && let Some(page) = self.pages.get(part.key)
-        {
-            Page::of(&page).events_of(part).for_each(see);
+        if let Some(record) = self.batch.get(key) {
+            record.into_iter().flat_map(Record::events).for_each(|event| see(event.entry()));
+        } else if let Some(part) = PartKey::parse(key) {
+            self.with_collection(part.key, |found| collections::events(found, part, see));
         } else if let Some(record) = self.writer.get(key) {
             record.events().iter().for_each(|event| see(event.entry()));
         }
     }
 
     fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
-        self.captures.keep(&self.records, key);
-        self.arrivals.note(key, new.and_then(|entry| entry.value));
-        if let Some(mut batch) = self.batch.take() {
-            batch
-                .entry(key.into())
-                .and_modify(|held| *held = Record::replaced(key, held.as_ref(), gone, new))
-                .or_insert_with(|| self.replaced(key, gone, new));
-            self.batch = Some(batch);
-            return;
-        }
-        let Some(part) = PartKey::parse(key) else {
-            self.change(key, |old| Record::replaced(key, old, gone, new));
-            return;
-        };
-        if !self.is_packed(part.key) {
-            let records = Arc::clone(&self.records);
-            // Lock the index first, so that readers of collections wait until the index has the
-            // change too.
-            let mut collections = records.collections.change();
-            let old = self.change(key, |old| Record::replaced(key, old, gone, new));
-            self.index(&mut collections, key, old.as_ref());
-        } else if self.replace_in_page(part, gone, new).is_err() {
-            // The change does not fit the page. Use a batch, so that all records leave the page
-            // atomically.
-            self.begin();
-            self.replace(key, gone, new);
-            self.commit();
-        }
+        self.substitute(key, &mut Gone::These(gone), new);
+    }
+
+    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.substitute(key, &mut Gone::All(Some(see)), Some(new));
     }
 
     fn begin(&mut self) {
-        debug_assert!(self.batch.is_none(), "batches do not overlap");
-        self.batch = Some(Batch::with_capacity_and_hasher(USUAL_BATCH, RandomState::default()));
+        debug_assert!(!self.batch.is_open, "batches do not overlap");
+        self.batch.is_open = true;
     }
 
     fn commit(&mut self) {
-        let Some(batch) = self.batch.take() else { return };
-        let Sorted { strings, pages, mut parts } = self.sort(batch);
+        self.commit_batch();
+    }
 
-        // Replacing a single page is atomic by itself, and needs no pending records.
-        if strings.is_empty() && parts.is_empty() && pages.len() == 1 {
-            for (key, after) in pages {
-                self.count_page(&key, self.pages.get(&key).as_deref(), after.as_ref());
-                self.change_page(&key, |_| after);
-            }
-            return;
-        }
-        self.is_committing = true;
-        let committed = Arc::default();
-        let mut replaced = 0;
-        let mut pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
-            replaced += before.map_or(0, Record::size);
-            let is_there = before.is_some() || after.is_some();
-            is_there.then(|| Record::rare(key, Rare::pending(before.cloned(), after, &committed)))
+    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, previous: &[u8]) -> usize {
+        let Some(part) = PartKey::parse(key) else {
+            return tombolo_core::size_of_record(key, entry);
         };
-        let mut keys = Vec::with_capacity(strings.len());
-        for (key, after) in strings {
-            self.change(&key, |before| pending(&key, before, after));
-            keys.push(key);
+        let previous = PartKey::parse(previous).filter(|previous| previous.key == part.key);
+        let mut size = collections::size_of(part, entry, previous.is_none());
+        if previous.is_none_or(|previous| previous.role != part.role) {
+            self.with_collection(part.key, |found| size += collections::leap(found, part, *entry));
         }
-        let mut page_keys = Vec::with_capacity(pages.len());
-        for (key, after) in pages {
-            self.count_page(&key, self.pages.get(&key).as_deref(), after.as_ref());
-            self.change_page(&key, |before| pending(&key, before, after));
-            page_keys.push(key);
-        }
-        let records = Arc::clone(&self.records);
-        // Readers reach the members of large collections through the index. It shows no change
-        // until after the commit, so these records need not be pending.
-        let mut collections = (!parts.is_empty()).then(|| records.collections.change());
-        if let Some(collections) = &mut collections {
-            self.change_parts(collections, &mut parts);
-        }
-        records.commits.fetch_add(1, Ordering::Release);
-        // This one atomic store makes all changes of the batch visible at once.
-        committed.store(true, Ordering::Release);
-        records.commits.fetch_add(1, Ordering::Release);
-        drop(collections);
-        for key in keys {
-            self.change(&key, |record| record.and_then(Record::settled));
-        }
-        for key in page_keys {
-            self.change_page(&key, |page| page.and_then(Record::settled));
-        }
-        self.is_committing = false;
-        // The pending records have held the old ones until here.
-        self.note_removed(replaced);
+        size
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
@@ -548,7 +281,7 @@ impl Store for ConcurrentStore {
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
-        Some(self.cleared.take()?.key().into())
+        self.cleared.take()
     }
 
     fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
@@ -561,39 +294,7 @@ impl Store for ConcurrentStore {
         self.records.is_catching_up.store(is_catching_up, std::sync::atomic::Ordering::SeqCst);
     }
 
-    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {
-        let changed = |key: &[u8]| self.batch.as_ref().is_some_and(|batch| batch.contains_key(key));
-        let mut looked_at = 0;
-        let mut next = Some(from);
-        while let Some(from) = next.filter(|_| looked_at < ENOUGH) {
-            let (is_page, position) = walk::split(from);
-            let map = if is_page { &self.pages } else { &self.writer };
-            let step = map.step(position);
-            for (_, record) in step.items {
-                if is_page {
-                    Page::of(&record).for_each(|key, events| {
-                        looked_at += 1;
-                        if !changed(key) {
-                            events.iter().for_each(|event| see(key, *event));
-                        }
-                    });
-                    continue;
-                }
-                looked_at += 1;
-                if !changed(record.key()) {
-                    record.events().iter().for_each(|event| see(record.key(), event.entry()));
-                }
-            }
-            next = walk::after(is_page, step.next);
-        }
-        // No walk spans the commit of a batch, so its pending changes may be visited at any
-        // position.
-        for (key, record) in self.batch.iter().flatten() {
-            let place = walk::place(false, self.records.map.position(key));
-            if place >= from && next.is_none_or(|next| place < next) {
-                record.iter().flat_map(Record::events).for_each(|event| see(key, event.entry()));
-            }
-        }
-        next
+    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        self.walk_step(from, see)
     }
 }

@@ -4,7 +4,7 @@ use crate::common::{NOW, Writer};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{Stamp, Store};
+use tombolo_core::Store;
 use tombolo_data::encoding::PartKey;
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
@@ -23,7 +23,7 @@ fn string(key: u16) -> Vec<u8> {
 }
 
 fn begin(writer: &mut Writer, grain: Grain, room: usize) -> Capture {
-    writer.store.capture(grain, Stamp(u64::MAX), room)
+    writer.store.capture(grain, room)
 }
 
 /// Adds what a capture has yielded to `content`, which must not have it yet.
@@ -139,7 +139,7 @@ fn a_capture_fails_only_if_its_reader_falls_behind() {
         }
         read(&mut quick, usize::MAX, &mut content);
         assert_eq!(content.values().filter(|value| value.len() == 1_000).count(), 1_000);
-        assert_eq!(stalled.next().unwrap().err(), Some(Overrun));
+        assert_eq!(stalled.next().unwrap().err(), Some(Overrun), "{grain:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
-use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Stamp, Store};
+use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Mark, Stamp, Store};
 use tombolo_data::Collection;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 use tombolo_store::{Order, Reader, visits};
@@ -15,7 +15,7 @@ fn field(key: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 fn value(reader: &Reader, key: &[u8], name: &[u8]) -> Option<Vec<u8>> {
-    let found = reader.collections().get(key, || NOW)?;
+    let found = reader.collections().get(key, NOW)?;
     Some(found.get(name)?.value().to_vec())
 }
 
@@ -28,7 +28,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
             let name = format!("{number:03}").into_bytes();
             writer.put(&field(b"key", &name), &CollectionType::Hash.stored(1, &name));
             names.insert(name);
-            let found = reader.collections().get(b"key", || NOW).expect("it has members");
+            let found = reader.collections().get(b"key", NOW).expect("it has members");
             assert_eq!(found.count(), names.len());
             let shown: BTreeSet<_> =
                 found.range(0..names.len()).map(|member| member.name().to_vec()).collect();
@@ -43,7 +43,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
             writer.remove(&field(b"key", name));
         }
         let collections = reader.collections();
-        assert!(collections.is_empty() && collections.get(b"key", || NOW).is_none());
+        assert!(collections.is_empty() && collections.get(b"key", NOW).is_none());
         assert_eq!((collections.len(), reader.bytes()), (0, 0));
     }
 }
@@ -52,7 +52,7 @@ fn a_collection_shows_the_same_in_a_page_and_outside() {
 fn the_members_keep_their_order_when_the_collection_outgrows_its_page() {
     let (mut writer, reader) = Writer::open(Order::Hashed);
     let names = || {
-        let found = reader.collections().get(b"key", || NOW).expect("it has members");
+        let found = reader.collections().get(b"key", NOW).expect("it has members");
         let members = found.range(0..found.count());
         let names = members.map(|member| member.name().to_vec());
         names.filter(|name| name != b"long").collect::<Vec<_>>()
@@ -68,7 +68,7 @@ fn a_collection_has_the_same_fingerprint_in_a_page_and_outside() {
     let fingerprints = [Order::Hashed, Order::Ordered].map(|order| {
         let (mut writer, reader) = Writer::open(order);
         (0..5_u8).for_each(|name| writer.put(&field(b"key", &[name]), b"value"));
-        let fingerprint = || reader.collections().get(b"key", || NOW).unwrap().fingerprint();
+        let fingerprint = || reader.collections().get(b"key", NOW).unwrap().fingerprint();
         let before = fingerprint();
         writer.put(&field(b"key", &[0]), b"value");
         writer.remove(&field(b"key", &[1]));
@@ -113,10 +113,10 @@ fn a_walk_misses_no_member_of_a_collection_that_outgrows_its_page() {
     let keys: Vec<[u8; 2]> = (0..2_000_u16).map(u16::to_be_bytes).collect();
     keys.iter().for_each(|key| writer.put(&field(key, b"stays"), b"value"));
     let mut seen = BTreeSet::new();
-    let mut next = Some(0);
+    let mut next = Some(Cursor::START);
     let mut growing = keys.iter();
     while let Some(from) = next {
-        next = writer.store.walk(from, &mut |key, _| {
+        next = writer.store.walk(&from, &mut |key, _| {
             seen.insert(key.to_vec());
         });
         for key in growing.by_ref().take(20) {
@@ -166,7 +166,7 @@ fn a_collection_that_begins_again_after_its_expiry_visits_no_old_member() {
     let stamp = Stamp(NOW.0 << 16);
     let new = EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: Some(b"") };
     writer.store.replace(&field(b"key", b"new"), &[], Some(new));
-    assert_eq!(reader.collections().get(b"key", || NOW).unwrap().count(), 1);
+    assert_eq!(reader.collections().get(b"key", NOW).unwrap().count(), 1);
     assert!(visits() - before < 10);
 }
 

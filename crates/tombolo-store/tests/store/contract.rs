@@ -5,7 +5,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tombolo_core::{BTreeStore, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_core::{
+    BTreeStore, Cursor, Dot, Entry, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
+};
 use tombolo_data::encoding::{CollectionType, PartKey};
 use tombolo_store::{ConcurrentStore, Order, Records, SHARDS};
 
@@ -35,7 +37,7 @@ impl Store for OrderedStore {
         self.0.commit();
     }
 
-    fn walk(&self, from: u64, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<u64> {
+    fn walk(&self, from: &Cursor, see: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
         self.0.walk(from, see)
     }
 }
@@ -78,17 +80,20 @@ fn held<S: Store>(store: &S, key: &[u8]) -> Vec<Entry> {
 /// relies on: a key is shown in one place, and its entries one after the other.
 fn walk_beside<S: Store>(store: &mut S, mut change: impl FnMut(&mut S)) -> Contents {
     let mut contents = Contents::new();
-    let mut next = Some(0);
+    let mut next = Some(Cursor::START);
     while let Some(from) = next {
         let mut last: Option<Vec<u8>> = None;
-        next = store.walk(from, &mut |key, entry| {
+        next = store.walk(&from, &mut |key, entry| {
             let entries = contents.entry(key.to_vec()).or_default();
             let goes_on = last.as_deref() == Some(key);
             assert!(goes_on || entries.is_empty(), "{key:?} was shown in two places");
             entries.push(entry.to_entry());
             last = Some(key.to_vec());
         });
-        assert!(next.is_none_or(|next| next > from), "a step leads on");
+        assert!(
+            next.as_ref().is_none_or(|next| next.place >= from.place && *next != from),
+            "a step leads on"
+        );
         change(store);
     }
     for entries in contents.values_mut() {

@@ -237,7 +237,7 @@ fn the_limit_of_a_table_costs_other_tables_nothing() {
 
 #[test]
 fn a_table_of_huge_collections_evicts_the_unused_one() {
-    let mut cache = Cache::new(Evict::AllKeysLru, Some(3 << 20));
+    let mut cache = Cache::new(Evict::AllKeysLru, Some(600 << 10));
     for number in 0..6 {
         cache.write(|at| {
             let key = key(b's', number);

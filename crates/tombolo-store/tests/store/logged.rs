@@ -5,7 +5,7 @@
 use crate::writes::Database;
 use proptest::prelude::*;
 use tombolo_core::{
-    Consistency, Declaration, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody,
+    Consistency, Cursor, Declaration, Incarnation, Millis, Refused, RequestId, Sweep, SyncBody,
 };
 use tombolo_data::time::moment;
 use tombolo_data::{Call, End, Entry, Start, Transaction, TransactionError, Value};
@@ -55,9 +55,15 @@ fn show(value: Value<'_>) -> String {
     let members = value.members();
     let members = members.iter().flat_map(|members| members.iter());
     let mut members: Vec<_> = members
-        .map(|it| (if is_list { &[] } else { it.name() }, it.value(), it.expires()))
+        .map(|it| {
+            (
+                if is_list { Vec::new() } else { it.name().to_vec() },
+                it.value().to_vec(),
+                it.expires(),
+            )
+        })
         .collect();
-    members.sort_by_key(|(name, ..)| *name);
+    members.sort_by(|left, right| left.0.cmp(&right.0));
     format!("{members:?} {expires:?}")
 }
 
@@ -101,7 +107,8 @@ impl Node {
                 table.install(&mut installed, &found.key, found.entries[0].as_ref());
             }
         }
-        std::iter::successors(Some(0), |next| table.uninstall(&installed, *next)).for_each(drop);
+        std::iter::successors(Some(Cursor::START), |next| table.uninstall(&installed, next))
+            .for_each(drop);
         self.database.at(START).resume_at(from.database.at(START).position());
         self.applied = from.applied;
     }

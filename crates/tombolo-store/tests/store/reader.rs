@@ -62,7 +62,7 @@ fn a_scan_stops_at_the_requested_number() {
     let mut cursor = 0;
     loop {
         let mut left = 7;
-        cursor = reader.scan_while(cursor, NOW, |key, _| {
+        cursor = reader.scan_while(cursor, tombolo_store::Parts::All, NOW, |key, _| {
             *shown.entry(key.to_vec()).or_default() += 1;
             left -= 1;
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }

@@ -9,6 +9,7 @@ use serde::de::value::Error;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, SeqAccess, Visitor};
 use serde::{Serialize, forward_to_deserialize_any};
 use std::fmt;
+use std::ops::Deref;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{self:?}")]
@@ -57,9 +58,9 @@ where
 
 /// Returns the first of `stored` that encodes `value`, or else the encoding of `value`. The two can
 /// differ in the order of a hash map, or in the fields of another version of the program.
-pub(crate) fn encode_like<'s, T, B>(
+pub(crate) fn encode_like<T, B>(
     value: &B,
-    mut stored: impl Iterator<Item = &'s [u8]>,
+    mut stored: impl Iterator<Item: Deref<Target = [u8]>>,
 ) -> Result<Box<[u8]>, EncodeError>
 where
     T: Serialize + DeserializeOwned,
@@ -70,7 +71,9 @@ where
     let Some(wanted) = packed(value).filter(|_| is_compound) else { return Ok(bytes) };
     let is_same =
         |it: &[u8]| Some(msgpack::same::is_same(&packed(&decode::<T>(it).ok()?)?, &wanted));
-    Ok(stored.find(|it| **it == *bytes || is_same(it) == Some(true)).map_or(bytes, Box::from))
+    Ok(stored
+        .find(|it| it[..] == *bytes || is_same(it) == Some(true))
+        .map_or(bytes, |it| (*it).into()))
 }
 
 fn packed(value: &(impl Serialize + ?Sized)) -> Option<Vec<u8>> {

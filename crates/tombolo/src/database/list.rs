@@ -83,7 +83,7 @@ impl<T: DeserializeOwned> List<T> {
     {
         let read = |at: &mut Transaction<'_>| at.members(&self.place.key, CollectionType::List);
         let elements = self.place.raw.look_latest(self.place.timeout, read).await??;
-        let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::value))?;
+        let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::into_value))?;
         let remove = self.place.op(Edit::RemoveElement(bytes));
         let result = self.place.apply(Order::Leader, &[remove]).await?;
         Ok(matches!(result, AtomicResult::Done(Some(count)) if *count == *b"1"))

@@ -45,9 +45,9 @@ use std::time::Duration;
 /// and `db7` here. So that every language can read them, text and bytes are stored as they are, and
 /// all other types as JSON, in which a number is its digits.
 ///
-/// Reads take no lock, and fail with a [`ReadError`](crate::ReadError) if the key holds other
-/// types. Writes wait until the nodes that [`Database::with_ack`] names have them, and fail with a
-/// [`WriteError`].
+/// Reads are local, and wait only while a write to the same large collection is applied. They fail
+/// with a [`ReadError`](crate::ReadError) if the key holds other types. Writes wait until the nodes
+/// that [`Database::with_ack`] names have them, and fail with a [`WriteError`].
 ///
 /// Created by [`Node::database`](crate::Node::database). Cloning is cheap.
 ///

@@ -26,7 +26,12 @@ impl<T: DeserializeOwned> SortedSet<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        Ok(self.place.members(Sorted)?.get(&plain::encode::<T, _>(member)?).map(Member::score))
+        Ok(self
+            .place
+            .members(Sorted)?
+            .get(&plain::encode::<T, _>(member)?)
+            .as_ref()
+            .map(Member::score))
     }
 
     /// Returns true if `member` has a score.

@@ -313,7 +313,7 @@ impl<T: DeserializeOwned> Within<'_, '_, SortedSet<T>> {
         T: EncodesAs<B>,
     {
         let members = self.members(CollectionType::SortedSet)?;
-        Ok(members.get(&plain::encode::<T, _>(member)?).map(Member::score))
+        Ok(members.get(&plain::encode::<T, _>(member)?).as_ref().map(Member::score))
     }
 
     /// See [`SortedSet::len`].
@@ -408,7 +408,7 @@ impl<T: DeserializeOwned> Within<'_, '_, List<T>> {
         T: EncodesAs<B> + Serialize,
     {
         let elements = self.members(CollectionType::List)?;
-        let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::value))?;
+        let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::into_value))?;
         self.flag(Edit::RemoveElement(bytes))
     }
 }

@@ -40,8 +40,7 @@ pub(crate) fn capture_all<'t>(
     }
     let begin = |(table, machine): (&&SharedTable, &mut BellGuard<'_, Machine>)| {
         let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
-        let clock = machine.table().last_stamp();
-        machine.table_mut().store_mut().capture(grain, clock, room(table))
+        machine.table_mut().store_mut().capture(grain, room(table))
     };
     Ok((tables.iter().zip(&mut machines).map(begin).collect(), now()))
 }

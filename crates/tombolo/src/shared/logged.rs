@@ -2,7 +2,7 @@
 
 use super::SharedTable;
 use crate::clock::ClockOffset;
-use tombolo_core::{Installed, Millis, RequestId};
+use tombolo_core::{Cursor, Installed, Millis, RequestId};
 use tombolo_data::{Entry, Misplaced, NewEntry, Position, Records};
 
 /// Number of bytes of an entry that hold about one write.
@@ -61,9 +61,9 @@ impl SharedTable {
 
     /// Removes the records that a snapshot has not brought, and continues the log after it.
     pub(crate) fn end_install(&self, installed: &Installed, position: Position) {
-        let mut next = Some(0);
+        let mut next = Some(Cursor::START);
         while let Some(from) = next {
-            next = self.peek(|table| table.uninstall(installed, from));
+            next = self.peek(|table| table.uninstall(installed, &from));
         }
         self.write(|writer| {
             self.time.set(Millis(position.time));

@@ -4,7 +4,7 @@ use crate::table::RawTable;
 use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
-use tombolo_core::{Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
+use tombolo_core::{Cursor, Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
 use tombolo_status::{Convergence, Standing, StrictStatus};
 
 /// State of a table at one moment, for comparison with other nodes.
@@ -116,10 +116,10 @@ impl RawTable {
     fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
         let lasting = self.shared.clock_offset().stored(lasting);
         for part in self.parts() {
-            let mut next = Some(0);
+            let mut next = Some(Cursor::START);
             while let Some(from) = next {
                 next = part.peek(|table| {
-                    table.store().walk(from, &mut |key, entry| {
+                    table.store().walk(&from, &mut |key, entry| {
                         let lasts = entry.expires.is_none_or(|at| at >= lasting);
                         if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
                             see(key, weighted(part.fragment(), print));

@@ -7,7 +7,7 @@ use crate::table::{RawTable, Value};
 use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Kind, TableId};
+use tombolo_core::{Cursor, Kind, TableId};
 use tombolo_platform::timer;
 use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
 
@@ -95,23 +95,22 @@ impl RawTable {
         let mut records = Vec::new();
         // There is no link to this node itself, so its own records are read directly.
         if node == engine.me().name {
-            let mut cursor = 0;
-            loop {
-                let mut left = COPIED;
-                cursor = self.scan_while(cursor, |part, stored, entry| {
-                    part.fold(stored, entry, |key, entry| {
-                        let bytes = entry.value.unwrap_or_default().into();
-                        let expires = entry.expires.map(|at| part.clock_offset().shown(at));
-                        records.push((key.to_vec(), Value::new(bytes, expires)));
+            for part in self.parts() {
+                let mut next = Some(Cursor::START);
+                while let Some(from) = next {
+                    let mut left = COPIED;
+                    next = part.records().resume(&from, part.now(), |stored, entry| {
+                        part.fold(stored, entry, |key, entry| {
+                            let bytes = entry.value.unwrap_or_default().into();
+                            let expires = entry.expires.map(|at| part.clock_offset().shown(at));
+                            records.push((key.to_vec(), Value::new(bytes, expires)));
+                        });
+                        left = left.saturating_sub(1);
+                        if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                     });
-                    left = left.saturating_sub(1);
-                    if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-                });
-                if cursor == 0 {
-                    break;
+                    // Other tasks of the thread run between two steps.
+                    give_way().await;
                 }
-                // Other tasks of the thread run between two steps.
-                give_way().await;
             }
         } else {
             let linked = engine.mesh().named(node);

@@ -40,6 +40,7 @@ use std::time::{Duration, SystemTime};
 use tombolo_core::{Declaration, Encoding, EntryRef, Kind};
 use tombolo_data::{Aspect, Order, Subject};
 use tombolo_store::Kept;
+use tombolo_store::Parts;
 use tombolo_wire::MAX_RECORD;
 
 const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
@@ -478,8 +479,8 @@ impl RawTable {
         })
     }
 
-    /// Continues a scan of the records as they are stored, until `see` breaks.
-    pub(crate) fn scan_while(
+    /// Continues a scan of the records that may show a key, until `see` breaks.
+    fn scan_while(
         &self,
         cursor: u64,
         mut see: impl FnMut(&SharedTable, &[u8], EntryRef<'_>) -> ControlFlow<()>,
@@ -493,7 +494,9 @@ impl RawTable {
             if enough {
                 return number << POSITION_BITS;
             }
-            position = part.records().scan_while(position, part.now(), |key, entry| {
+            // The keys of members have no special meaning in tables without collections.
+            let parts = if part.rules().has_collections { Parts::Counters } else { Parts::All };
+            position = part.records().scan_while(position, parts, part.now(), |key, entry| {
                 let more = see(part, key, entry);
                 enough |= more.is_break();
                 more

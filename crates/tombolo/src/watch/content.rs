@@ -3,7 +3,7 @@
 use crate::shared::SharedTable;
 use crate::shared::span::Span;
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::EntryRef;
+use tombolo_core::{Cursor, EntryRef};
 use tombolo_data::stored;
 
 /// Number of records that a step reads.
@@ -45,7 +45,7 @@ enum At {
     /// Continue after this key, in an ordered fragment.
     After(Vec<u8>),
     /// Continue at this scan cursor.
-    Cursor(u64),
+    Cursor(Cursor),
 }
 
 impl Content {
@@ -108,15 +108,15 @@ impl Content {
         span: &Span,
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
-        let from = if let At::Cursor(cursor) = self.at { cursor } else { 0 };
+        let from = if let At::Cursor(cursor) = &self.at { cursor } else { &Cursor::START };
         // A scan is not in key order, so any span requires reading the whole table.
         let mut read = Read::default();
-        let next = table.records().scan_while(from, table.now(), |key, entry| {
+        let next = table.records().resume(from, table.now(), |key, entry| {
             if span.has(key) {
                 table.fold(key, entry, &mut *see);
             }
             read.count(key, entry)
         });
-        (next != 0).then_some(At::Cursor(next))
+        next.map(At::Cursor)
     }
 }

@@ -6,23 +6,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "store: a capture does not get what a write replaces",
         seeds: 4000,
-        file: "store.rs",
-        right: "        self.captures.keep(&self.records, key);\n",
+        file: "store/mod.rs",
+        right: "        self.captures.keep(&self.records, part.map_or(key, |part| part.key));\n",
         wrong: "",
-    },
-    Mutant {
-        name: "store: a capture meets a member again that has left its page",
-        seeds: 4000,
-        file: "store.rs",
-        right: "old.inspect(|old| self.captures.keep(&self.records, old.key()))",
-        wrong: "old",
     },
     Mutant {
         name: "store: a capture does not get the collection of a member",
         seeds: 4000,
-        file: "capture.rs",
-        right: "self.keep_key(records, part.key);",
-        wrong: "let _ = part;",
+        file: "store/mod.rs",
+        right: "part.map_or(key, |part| part.key)",
+        wrong: "key",
     },
     Mutant {
         name: "store: a capture gets keys that its walk has passed",

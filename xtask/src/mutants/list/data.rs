@@ -91,8 +91,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: an insertion ignores the element that follows",
         seeds: 4000,
         file: "list.rs",
-        right: "Place::between(before, after, ",
-        wrong: "Place::between(before, None, ",
+        right: "Place::between(&before, after.as_deref(), ",
+        wrong: "Place::between(&before, None, ",
     },
     Mutant {
         name: "data: SADD skips a member that is there",
@@ -231,9 +231,9 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "store: only a reader hides the members of an earlier collection",
         seeds: 0,
-        file: "collections/spread.rs",
-        right: "it.has_ended() || it.floor > self.cutoff",
-        wrong: "it.has_ended()",
+        file: "collections/large.rs",
+        right: "            self.settle(self.lifetime.unwrap_or_default().floor);\n",
+        wrong: "",
     },
     Mutant {
         name: "data: leftovers wait without a bound",
@@ -382,16 +382,16 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "store: a sync removes a lifetime before the members that it hides",
         seeds: 0,
-        file: "store.rs",
+        file: "store/mod.rs",
         right: "part.role == Role::Lifetime",
         wrong: "part.role == Role::Cleared",
     },
     Mutant {
         name: "store: a sum is as new as a reset beside it",
         seeds: 0,
-        file: "collections/spread.rs",
-        right: "summed::total_of(sum).is_some()",
-        wrong: "true",
+        file: "collections/large.rs",
+        right: "filter(|sum| is_member(part.role, sum.value))",
+        wrong: "filter(|_| true)",
     },
     Mutant {
         name: "data: an expired field returns with its remnants",

@@ -95,7 +95,7 @@ pub(super) fn hpersist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
     let mut hash = at.hash_mut(args.at(1))?;
     reply.array(wanted.len());
     for field in wanted {
-        match hash.get(field)?.map(Member::expires) {
+        match hash.get(field)?.as_ref().map(Member::expires) {
             None => reply.integer(NO_FIELD),
             Some(None) => reply.integer(NO_EXPIRY),
             Some(Some(_)) => {
@@ -118,7 +118,7 @@ pub(super) fn tell(
     let members = at.members(args.at(1), Hash)?;
     reply.array(wanted.len());
     for field in wanted {
-        reply.integer(match members.get(field).map(Member::expires) {
+        reply.integer(match members.get(field).as_ref().map(Member::expires) {
             None => NO_FIELD,
             Some(None) => NO_EXPIRY,
             // Redis rounds the expiry of a field up.

@@ -49,19 +49,19 @@ pub(super) fn hsetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 pub(super) fn hget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let fields = at.members(args.at(1), Hash)?;
-    reply_value(fields.get(args.at(2)), reply);
+    reply_value(fields.get(args.at(2)).as_ref(), reply);
     Ok(())
 }
 
 pub(super) fn hmget(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let fields = at.members(args.at(1), Hash)?;
     reply.array(args.len() - 2);
-    args.from(2).for_each(|field| reply_value(fields.get(field), reply));
+    args.from(2).for_each(|field| reply_value(fields.get(field).as_ref(), reply));
     Ok(())
 }
 
 /// Writes the value of a field, or null if there is none.
-pub(super) fn reply_value(member: Option<Member<'_>>, reply: &mut Reply) {
+pub(super) fn reply_value(member: Option<&Member<'_>>, reply: &mut Reply) {
     reply.bulk_or_null(member.map(Member::value));
 }
 

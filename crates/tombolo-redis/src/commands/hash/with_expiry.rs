@@ -34,7 +34,7 @@ impl NewExpiry {
 }
 
 fn expiry_of(member: Option<Member<'_>>) -> Option<SystemTime> {
-    member.and_then(Member::expires)
+    member?.expires()
 }
 
 pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -42,7 +42,7 @@ pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     let mut hash = at.hash_mut(args.at(1))?;
     reply.array(wanted.len());
     for field in wanted {
-        reply_value(hash.get(field)?, reply);
+        reply_value(hash.get(field)?.as_ref(), reply);
         hash.remove(field)?;
     }
     Ok(())
@@ -60,11 +60,12 @@ pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     reply.array(wanted.len());
     for field in wanted {
         let found = hash.get(field)?;
-        reply_value(found, reply);
+        reply_value(found.as_ref(), reply);
+        let is_there = found.is_some();
         let before = expiry_of(found);
         let after = expiry.after(before);
         // A write that changes nothing would only keep the client waiting for other nodes.
-        if found.is_some() && before != after {
+        if is_there && before != after {
             hash.set_expiry(field, after)?;
         }
     }

@@ -57,7 +57,7 @@ pub(super) fn lrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     let list = at.members(args.at(1), List)?;
     let ranks = ranks(start, stop, list.len());
     reply.array(ranks.len());
-    list.range(ranks).for_each(|member| reply.bulk(member.value()));
+    list.values(ranks, |value| reply.bulk(value));
     Ok(())
 }
 
@@ -92,7 +92,7 @@ pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     }
     let found = element(&list, parse_integer(args.at(2))?);
     let member = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
-    at.list_mut(key)?.replace(member, args.at(3))?;
+    at.list_mut(key)?.replace(&member, args.at(3))?;
     reply.ok();
     Ok(())
 }
@@ -128,7 +128,7 @@ pub(super) fn lrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         true => list.range_back(0..list.len()).filter(is_equal).take(most).collect(),
     };
     let mut changed = at.list_mut(key)?;
-    gone.iter().try_for_each(|member| changed.remove(*member))?;
+    gone.iter().try_for_each(|member| changed.remove(member))?;
     reply.count(gone.len());
     Ok(())
 }
@@ -142,7 +142,7 @@ pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     let mut changed = at.list_mut(key)?;
     // Deletes what is outside of the range. Elements that stay are not written.
     for member in list.range(0..kept.start).chain(list.range(kept.end..list.len())) {
-        changed.remove(member)?;
+        changed.remove(&member)?;
     }
     reply.ok();
     Ok(())

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_data::{CollectionType::SortedSet, Member, Members, Transaction, Value};
+use tombolo_data::{Bytes, CollectionType::SortedSet, Member, Members, Transaction, Value};
 
 use super::scores::{begin_pairs, reply_pair, store};
 use crate::commands::set::Operation;
@@ -104,8 +104,8 @@ impl Request {
     }
 
     /// The result, in the order of the scores and names.
-    fn combine(&self, at: &Transaction<'_>, operation: Operation) -> Vec<(&[u8], f64)> {
-        let mut all: BTreeMap<&[u8], Option<f64>> = operation
+    fn combine(&self, at: &Transaction<'_>, operation: Operation) -> Vec<(Bytes<'_>, f64)> {
+        let mut all: BTreeMap<Bytes<'_>, Option<f64>> = operation
             .apply(at, &self.sets, usize::MAX)
             .into_iter()
             .map(|name| (name, None))
@@ -119,17 +119,18 @@ impl Request {
             if at.charge(16 * set.len().min(all.len()) as u64, 0).is_err() {
                 break;
             }
-            let add = |member: Member<'_>, sum: &mut Option<f64>| {
+            let add = |member: &Member<'_>, sum: &mut Option<f64>| {
                 let score = weighted(set, member, *weight);
                 *sum = Some(sum.map_or(score, |sum| self.aggregate.of(sum, score)));
             };
             // Walk the smaller side: a union has many small sets, and an intersection few names.
             if set.len() < all.len() {
-                set.iter()
-                    .for_each(|it| all.get_mut(it.name()).into_iter().for_each(|sum| add(it, sum)));
+                set.iter().for_each(|it| {
+                    all.get_mut(it.name()).into_iter().for_each(|sum| add(&it, sum))
+                });
             } else {
                 all.iter_mut()
-                    .for_each(|(name, sum)| set.get(name).into_iter().for_each(|it| add(it, sum)));
+                    .for_each(|(name, sum)| set.get(name).into_iter().for_each(|it| add(&it, sum)));
             }
         }
         let mut all: Vec<_> =
@@ -141,7 +142,7 @@ impl Request {
 }
 
 /// The score of a member times the weight of its set.
-fn weighted(set: &Members, member: Member<'_>, weight: f64) -> f64 {
+fn weighted(set: &Members, member: &Member<'_>, weight: f64) -> f64 {
     let score = if set.of() == SortedSet { member.score() } else { 1.0 };
     let product = score * weight;
     // Infinity times zero is NaN, which counts as 0, as in Redis.
@@ -158,7 +159,7 @@ pub(super) fn reply_with(
     let members = request.combine(at, operation);
     begin_pairs(members.len(), request.with_scores, reply);
     for (name, score) in members {
-        reply_pair(name, score, request.with_scores, reply);
+        reply_pair(&name, score, request.with_scores, reply);
     }
     Ok(())
 }
@@ -172,7 +173,7 @@ pub(super) fn store_with(
     let request = Request::parse(at, args, 2, operation)?;
     let members = request.combine(at, operation);
     reply.count(members.len());
-    store(at, args.at(1), members.into_iter())
+    store(at, args.at(1), members.iter().map(|(name, score)| (&**name, *score)))
 }
 
 pub(super) fn zintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

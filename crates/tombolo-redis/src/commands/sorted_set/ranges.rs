@@ -82,7 +82,7 @@ impl<'a> NameEnd<'a> {
 
     /// Returns the number of members before this bound. All members should have the same score.
     fn rank(&self, members: &Members, is_lower: bool) -> usize {
-        let score = members.range(0..1).next().map_or(0.0, Member::score);
+        let score = members.range(0..1).next().map_or(0.0, |first| first.score());
         match self {
             NameEnd::Lowest => 0,
             NameEnd::Greatest => members.len(),

@@ -25,6 +25,11 @@ struct Options {
 }
 
 impl Options {
+    /// Returns true if the present scores decide what is written.
+    fn depends_on_scores(self) -> bool {
+        self.only_new || self.only_present || self.only_greater || self.only_less || self.increment
+    }
+
     /// Parses the options. Returns the index of the first score, too.
     fn parse(args: Args<'_>) -> Result<(Options, usize), Failure> {
         let mut options = Options::default();
@@ -96,14 +101,15 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     let mut changed = 0;
     let mut result = None;
     for (score, name) in scores.into_iter().zip(args.from(first + 1).step_by(2)) {
-        let before = set.score(name)?;
+        let is_plain = !options.depends_on_scores();
+        let before = if is_plain { set.insert(name, score)? } else { set.score(name)? };
         result = options.decide(before, score)?;
         let Some(after) = result else { continue };
         new += usize::from(before.is_none());
         changed += usize::from(before.is_some_and(|before| before != after));
         if options.increment {
             result = Some(set.add(name, score)?);
-        } else {
+        } else if !is_plain {
             set.insert(name, after)?;
         }
     }
@@ -126,9 +132,7 @@ pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
 
 /// A ZADD that depends on the present scores needs the leader.
 pub(super) fn zadd_route(args: Args<'_>) -> Route {
-    let has_condition = Options::parse(args).is_ok_and(|(it, _)| {
-        it.only_new || it.only_present || it.only_greater || it.only_less || it.increment
-    });
+    let has_condition = Options::parse(args).is_ok_and(|(options, _)| options.depends_on_scores());
     if has_condition { Route::Leader } else { Route::Write }
 }
 

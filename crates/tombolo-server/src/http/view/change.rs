@@ -58,7 +58,7 @@ impl ChangeView {
         match subject.stream_part() {
             None => {
                 let member = found.as_ref().and_then(|found| found.get(name));
-                share.reserve(member.map(Member::value))?;
+                share.reserve(member.as_ref().map(Member::value))?;
                 let name = String::from_utf8_lossy(name).into_owned();
                 Ok(share.work(|| view(name, member.map(|member| value_of(of, member)))))
             }

@@ -58,6 +58,8 @@ pub(crate) struct Connection {
     unfinished: Stall,
     /// True if input has arrived during a write, and no command was executed since.
     has_read_ahead: bool,
+    /// Number of upcoming commands whose records were prefetched in the last turn.
+    fetched: usize,
     /// The steady time at which the input that has not run yet was first seen.
     found: Option<Duration>,
     /// Deadline for the authentication.
@@ -115,6 +117,7 @@ impl Connection {
             reply: Reply::default(),
             unfinished: Stall::default(),
             has_read_ahead: false,
+            fetched: 0,
             found: Some(found),
             login: None,
             singly: 0,
@@ -300,8 +303,7 @@ impl Connection {
         self.session.meter.restart();
         self.has_read_ahead = false;
         let mut executed = 0;
-        // Number of upcoming commands whose records are already prefetched.
-        let mut fetched = 0;
+        let mut fetched = std::mem::take(&mut self.fetched);
         let end = loop {
             if self.reply.len() + self.session.outbox.held() > REPLY_LIMIT
                 || self.session.writes.pending() > PENDING_LIMIT
@@ -309,6 +311,7 @@ impl Connection {
                 break BatchEnd::RepliesFull;
             }
             if self.session.meter.is_turn_over() && !self.read_buffer.is_empty() {
+                self.fetched = fetched;
                 break BatchEnd::Yield;
             }
             if fetched == 0 {

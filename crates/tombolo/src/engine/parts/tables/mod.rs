@@ -37,6 +37,7 @@ pub(crate) struct Tables {
     /// Status of the last sync of each table with each peer that changed anything. If none did, of
     /// the first sync.
     syncs: Mutex<BTreeMap<TableId, BTreeMap<String, SyncStatus>>>,
+    dumps: Mutex<dumps::Dumps>,
 }
 
 impl Tables {
@@ -51,6 +52,7 @@ impl Tables {
             wants_save: Notify::new(),
             dropped: Notify::new(),
             syncs: Mutex::default(),
+            dumps: Mutex::default(),
         }
     }
 

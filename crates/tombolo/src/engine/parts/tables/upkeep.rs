@@ -7,7 +7,7 @@ use crate::shared::SharedTable;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::Sweep;
+use tombolo_core::{Cursor, Sweep};
 
 /// Least time for which the upkeep task works on tables before it yields.
 const TURN: Duration = Duration::from_micros(500);
@@ -63,9 +63,9 @@ impl Tables {
         // Freeing a large table would hold up the other tasks of this thread.
         life.runtime().spawn_blocking(move || {
             for table in dropped {
-                let mut next = Some(0);
+                let mut next = Some(Cursor::START);
                 while let Some(from) = next {
-                    next = table.peek(|machine| machine.wipe(from));
+                    next = table.peek(|machine| machine.wipe(&from));
                 }
                 table.access().running().cancel();
             }

@@ -1,0 +1,279 @@
+//! Byte strings that a store lends if it holds them as they are, and unpacks otherwise.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::ops::Deref;
+
+/// Number of bytes that need no allocation: enough for a place, a number or a plain sum.
+const INLINE: usize = 38;
+
+/// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.
+#[derive(Clone)]
+pub struct Bytes<'a>(Form<'a>);
+
+#[derive(Clone)]
+enum Form<'a> {
+    Lent(&'a [u8]),
+    Inline(u8, [u8; INLINE]),
+    Allocated(Vec<u8>),
+}
+
+impl<'a> Bytes<'a> {
+    /// Returns no bytes.
+    #[inline]
+    pub const fn new() -> Bytes<'a> {
+        Bytes(Form::Inline(0, [0; INLINE]))
+    }
+
+    /// Returns a copy of `bytes`.
+    #[inline]
+    pub fn copied(bytes: &[u8]) -> Bytes<'a> {
+        let mut copy = Bytes::new();
+        copy.extend(bytes);
+        copy
+    }
+
+    /// Returns a copy of `head`, followed by `tail`.
+    #[inline]
+    pub fn joined(head: &[u8], tail: &[u8]) -> Bytes<'a> {
+        if head.len() + tail.len() > INLINE {
+            return Bytes(Form::Allocated([head, tail].concat()));
+        }
+        let mut joined = Bytes::copied(head);
+        joined.extend(tail);
+        joined
+    }
+
+    /// Returns a copy of `head`, followed by the bytes of `numbers`, the highest first.
+    #[inline]
+    pub fn with_numbers<const N: usize>(head: &[u8], numbers: [u64; N]) -> Bytes<'a> {
+        if head.len() + 8 * N > INLINE {
+            return Bytes::joined(head, numbers.map(u64::to_be_bytes).as_flattened());
+        }
+        let mut bytes = [0; INLINE];
+        bytes[..head.len()].copy_from_slice(head);
+        for (at, number) in numbers.into_iter().enumerate() {
+            bytes[head.len() + 8 * at..][..8].copy_from_slice(&number.to_be_bytes());
+        }
+        Bytes(Form::Inline((head.len() + 8 * N) as u8, bytes))
+    }
+
+    /// Returns the decimal digits of `number`.
+    #[inline]
+    pub fn digits(number: i64) -> Bytes<'a> {
+        Bytes::copied(itoa::Buffer::new().format(number).as_bytes())
+    }
+
+    /// Returns the bytes, if they are borrowed.
+    #[inline]
+    pub fn lent(&self) -> Option<&'a [u8]> {
+        if let Form::Lent(bytes) = self.0 { Some(bytes) } else { None }
+    }
+
+    /// Appends bytes.
+    #[inline]
+    pub fn extend(&mut self, more: &[u8]) {
+        if let Form::Inline(length, bytes) = &mut self.0
+            && let Some(room) =
+                bytes.get_mut(usize::from(*length)..usize::from(*length) + more.len())
+        {
+            room.copy_from_slice(more);
+            *length += more.len() as u8;
+            return;
+        }
+        self.extend_allocated(more);
+    }
+
+    #[inline(never)]
+    fn extend_allocated(&mut self, more: &[u8]) {
+        if let Form::Allocated(bytes) = &mut self.0 {
+            return bytes.extend_from_slice(more);
+        }
+        let mut bytes = Vec::with_capacity(2 * self.len() + more.len());
+        bytes.extend_from_slice(self);
+        bytes.extend_from_slice(more);
+        self.0 = Form::Allocated(bytes);
+    }
+
+    /// Appends a number in groups of seven bits, the lowest first (LEB128).
+    #[inline]
+    pub fn push_number(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.extend(&[number as u8 | 0x80]);
+            number >>= 7;
+        }
+        self.extend(&[number as u8]);
+    }
+
+    /// Returns the bytes without the first `count`.
+    #[inline]
+    #[must_use]
+    pub fn skipped(self, count: usize) -> Bytes<'a> {
+        self.lent().map_or_else(|| Bytes::copied(&self[count..]), |all| all[count..].into())
+    }
+}
+
+/// Parses a 64-bit integer in its canonical form.
+#[inline]
+pub fn as_integer(text: &[u8]) -> Option<i64> {
+    let (sign, digits) = match text {
+        [b'0'] | [b'1'..=b'9', ..] => (1, text),
+        [b'-', digits @ ..] if matches!(digits, [b'1'..=b'9', ..]) => (-1, digits),
+        _ => return None,
+    };
+    digits.iter().try_fold(0_i64, |number, digit| {
+        number.checked_mul(10)?.checked_add(sign * i64::from(char::from(*digit).to_digit(10)?))
+    })
+}
+
+/// Takes a number that [`Bytes::push_number`] has written.
+///
+/// # Panics
+///
+/// If the bytes end within the number.
+#[inline]
+pub fn take_number(bytes: &mut &[u8]) -> u64 {
+    if let [small @ ..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return u64::from(*small);
+    }
+    let mut number = 0;
+    let mut shift = 0;
+    loop {
+        let byte = *bytes.split_off_first().expect("a number ends with a byte below 128");
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return number;
+        }
+        shift += 7;
+    }
+}
+
+/// Returns a number that is small if `number` is close to `near`, on either side (zigzag encoding).
+#[inline]
+pub fn distance(number: u64, near: u64) -> u64 {
+    let difference = number.wrapping_sub(near);
+    difference << 1 ^ (difference.cast_signed() >> 63).cast_unsigned()
+}
+
+/// Returns the number that has this [`distance`] from `near`.
+#[inline]
+pub fn at_distance(distance: u64, near: u64) -> u64 {
+    near.wrapping_add(distance >> 1 ^ (distance & 1).wrapping_neg())
+}
+
+impl Deref for Bytes<'_> {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match &self.0 {
+            Form::Lent(bytes) => bytes,
+            Form::Inline(length, bytes) => &bytes[..usize::from(*length)],
+            Form::Allocated(bytes) => bytes,
+        }
+    }
+}
+
+impl Default for Bytes<'_> {
+    #[inline]
+    fn default() -> Self {
+        Bytes(Form::Lent(&[]))
+    }
+}
+
+impl<'a> From<&'a [u8]> for Bytes<'a> {
+    #[inline]
+    fn from(bytes: &'a [u8]) -> Bytes<'a> {
+        Bytes(Form::Lent(bytes))
+    }
+}
+
+impl From<Vec<u8>> for Bytes<'_> {
+    fn from(bytes: Vec<u8>) -> Self {
+        Bytes(Form::Allocated(bytes))
+    }
+}
+
+impl AsRef<[u8]> for Bytes<'_> {
+    fn as_ref(&self) -> &[u8] {
+        self
+    }
+}
+
+impl Borrow<[u8]> for Bytes<'_> {
+    fn borrow(&self) -> &[u8] {
+        self
+    }
+}
+
+impl PartialEq for Bytes<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other
+    }
+}
+
+impl Eq for Bytes<'_> {}
+
+impl PartialOrd for Bytes<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Bytes<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        (**self).cmp(other)
+    }
+}
+
+impl Hash for Bytes<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (**self).hash(state);
+    }
+}
+
+impl fmt::Debug for Bytes<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        (**self).fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_grow_beyond_what_is_inline() {
+        for mut bytes in [Bytes::new(), Bytes::default()] {
+            let all: Vec<u8> = (0..100).collect();
+            for length in 0..all.len() {
+                assert_eq!(*bytes, all[..length]);
+                bytes.extend(&all[length..=length]);
+            }
+        }
+    }
+
+    #[test]
+    fn only_canonical_integers_are_parsed() {
+        for number in [0, 7, -10, i64::MIN, i64::MAX] {
+            assert_eq!(as_integer(&Bytes::digits(number)), Some(number));
+        }
+        for text in ["", "-", "+1", "01", "-0", "1x", "9223372036854775808", "-9223372036854775809"]
+        {
+            assert_eq!(as_integer(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn numbers_are_read_as_they_are_written() {
+        let numbers = [0, 1, 127, 128, 1 << 63, u64::MAX];
+        for (number, near) in numbers.iter().flat_map(|it| numbers.map(|near| (*it, near))) {
+            let mut bytes = Bytes::new();
+            bytes.push_number(distance(number, near));
+            assert_eq!(at_distance(take_number(&mut &*bytes), near), number);
+        }
+    }
+}

@@ -1,0 +1,426 @@
+//! Large collections, and small ones with members of several types or several fates.
+//!
+//! The rows lie on [shelves](Shelf), by what they mean for readers. So ranks count only members
+//! that readers see, and an expiry or a clear marker changes the state of whole shelves at once.
+
+use super::cleared::Cleared;
+use super::rows::Rows;
+use super::shelf::{Shelf, State};
+use super::tree::Tree;
+use crate::page::{Address, Anchor, Kind, RowRef};
+use crate::record::Gone;
+use std::slice;
+use tombolo_core::{Entry, EntryRef, Millis};
+use tombolo_data::encoding::{Bytes, Lifetime, PartKey, Reach, Role, Sum, Tally};
+
+/// Memory of a large collection beside its shelves and its key, in bytes.
+const OVERHEAD: usize = 400;
+
+/// The records of one collection, on shelves.
+#[derive(Clone)]
+pub(crate) struct Large {
+    /// Sorted by kind and state, and none is empty. A kind may have several spare ones.
+    shelves: Vec<Shelf>,
+    lifetime: Option<Lifetime>,
+    /// Members that were written before this time are hidden.
+    cutoff: Millis,
+    /// The time of the earliest write to any member.
+    oldest: Millis,
+    /// The time of the latest write to any member.
+    newest: Millis,
+    /// The writers of the events.
+    tally: Tally,
+    /// Covers the events that any of the clear markers removes. `None` without markers.
+    reach: Option<Box<Reach>>,
+    /// Bytes of the leaves that were replaced while a clone had them, since they were last taken.
+    copied: usize,
+}
+
+impl Default for Large {
+    fn default() -> Large {
+        Large {
+            shelves: Vec::new(),
+            lifetime: None,
+            cutoff: Millis(0),
+            oldest: Millis(u64::MAX),
+            newest: Millis(0),
+            tally: Tally::default(),
+            reach: None,
+            copied: 0,
+        }
+    }
+}
+
+/// Returns true if `value` is that of a member which readers see, unless it is hidden.
+#[inline]
+pub(super) fn is_member(role: Role, value: Option<&[u8]>) -> bool {
+    value.is_some_and(|value| !role.is_sum() || Sum::parse(value).and_then(Sum::total).is_some())
+}
+
+/// Passes the record and the event of `row` to `see`.
+#[inline]
+fn with_event(row: RowRef<'_, '_>, see: impl FnOnce(PartKey<'_>, &EntryRef<'_>)) {
+    let part = row.part(&[]);
+    see(part.key(), &part.entry());
+}
+
+impl Large {
+    /// Returns the collection with the members in the page `bytes`. Each of its records has one
+    /// event, for which [`is_member`] holds.
+    pub(super) fn of_page(kind: Kind, anchor: Anchor, bytes: &[u8]) -> Large {
+        let mut large = Large::default();
+        let shelf = Shelf::of_page(kind, State::Shown, anchor, bytes);
+        let count = |row: RowRef<'_, '_>| {
+            large.note_written(row.written());
+            with_event(row, |part, event| large.tally.add(part, event));
+        };
+        shelf.rows().page_at(0).0.all().for_each(count);
+        large.shelves = vec![shelf];
+        large
+    }
+
+    #[inline]
+    pub(super) fn shelves(&self) -> &[Shelf] {
+        &self.shelves
+    }
+
+    /// The shelves in this state, in the order of their kinds.
+    #[inline]
+    pub(super) fn in_state(&self, state: State) -> impl Iterator<Item = &Shelf> {
+        self.shelves.iter().filter(move |shelf| shelf.state == state)
+    }
+
+    #[inline]
+    pub(super) fn lifetime(&self) -> Option<Lifetime> {
+        self.lifetime
+    }
+
+    /// The time of the oldest member, or an earlier one. `None` if there was no member.
+    pub(super) fn oldest(&self) -> Option<Millis> {
+        Some(self.oldest).filter(|oldest| oldest.0 < u64::MAX)
+    }
+
+    /// The time of the newest member, or a later one.
+    pub(super) fn newest(&self) -> Millis {
+        self.newest
+    }
+
+    pub(super) fn tally(&self) -> &Tally {
+        &self.tally
+    }
+
+    /// Memory of the collection without its key, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        OVERHEAD + self.shelves.iter().map(Shelf::bytes).sum::<usize>()
+    }
+
+    /// Returns true if [`Large::take_copied`] would return more than 0.
+    pub(super) fn has_copied(&self) -> bool {
+        self.copied > 0
+    }
+
+    /// Returns the bytes that changes have left to clones of the collection since the last call.
+    pub(super) fn take_copied(&mut self) -> usize {
+        std::mem::take(&mut self.copied)
+    }
+
+    /// The trees of the collection, to move their memory.
+    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut Tree> {
+        self.shelves.iter_mut().flat_map(|shelf| [&mut shelf.tree, &mut shelf.summary.index])
+    }
+
+    /// Returns true if a clear marker has removed `event` of the record `part`.
+    #[inline]
+    pub(super) fn is_cleared(&self, part: PartKey<'_>, event: &EntryRef<'_>) -> bool {
+        self.reach.as_ref().is_some_and(|reach| reach.covers(part, event))
+    }
+
+    /// Passes the events of the record at `address` to `see`.
+    #[inline]
+    pub(super) fn events(&self, address: &Address<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+        for shelf in self.shelves.iter().filter(|shelf| shelf.kind == address.kind) {
+            shelf.rows().events(address, see);
+        }
+    }
+
+    /// Removes the events `gone` of the record `part`, and adds the `new` ones.
+    /// `cleared` gets the markers, and the records that they leave to be freed.
+    pub(super) fn replace(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: &[EntryRef<'_>],
+        cleared: &mut Cleared,
+    ) {
+        let address = Address::of(part);
+        let mut tally = std::mem::take(&mut self.tally);
+        new.iter().for_each(|event| tally.add(part, event));
+        // Siblings are rare, so the record is first written as if it had none.
+        let mut kept: Vec<Entry> = Vec::new();
+        self.set(part, &address, new, &mut |row| {
+            let value = row.value();
+            let event = row.entry(value.as_deref());
+            if gone.takes(event) { tally.remove(part, &event) } else { kept.push(event.to_entry()) }
+        });
+        self.tally = tally;
+        let mut all = Vec::new();
+        if !kept.is_empty() {
+            all.extend(kept.iter().map(Entry::as_ref).chain(new.iter().copied()));
+            self.set(part, &address, &all, &mut |_| ());
+        }
+        let events = if kept.is_empty() { new } else { &all };
+        if part.role == Role::Cleared {
+            self.follow_marker(part, !events.is_empty(), cleared);
+        } else if new.iter().any(|event| self.is_cleared(part, event)) {
+            cleared.push(part);
+        }
+    }
+
+    /// Gives a record the event of an open transaction, which no tally counts.
+    pub(super) fn overlay(&mut self, part: PartKey<'_>, event: Option<EntryRef<'_>>) {
+        if part.role == Role::Cleared {
+            // The transaction's own marker covers all that it has not deleted otherwise.
+            self.shelves.retain(|shelf| shelf.members_of().is_none());
+            self.forget_times();
+        } else {
+            self.set(part, &Address::of(part), event.as_slice(), &mut |_| ());
+        }
+    }
+
+    /// Gives a record these events. Passes those that it had to `see`.
+    fn set(
+        &mut self,
+        part: PartKey<'_>,
+        address: &Address<'_>,
+        events: &[EntryRef<'_>],
+        see: &mut dyn FnMut(RowRef<'_, '_>),
+    ) {
+        let mut joined = Default::default();
+        let shown = self.shown_of(part, events, &mut joined);
+        let state = shown.map(|shown| self.state_for(part.role, &shown));
+        let is_derived = events.len() > 1;
+        let spare = if shown.is_none() || is_derived { events } else { &[] };
+        let mut targets = [
+            state.map(|state| (state, shown.as_slice(), is_derived)),
+            (!spare.is_empty()).then_some((State::Spare, spare, false)),
+        ];
+        let see = &mut |row: RowRef<'_, '_>| _ = (!row.is_derived()).then(|| see(row));
+        let is_alone = self.shelves.iter().filter(|shelf| shelf.kind == address.kind).count() == 1;
+        for shelf in self.shelves.iter_mut().filter(|shelf| shelf.kind == address.kind) {
+            let is_meant = |target: &mut (State, _, _)| target.0 == shelf.state;
+            if let Some((_, events, is_derived)) =
+                targets.iter_mut().find_map(|it| it.take_if(is_meant))
+            {
+                self.copied += shelf.put(address, events, is_derived, see);
+            } else if is_alone || shelf.has(address) {
+                self.copied += shelf.put(address, &[], false, see);
+            }
+        }
+        self.shelves.retain(|shelf| !shelf.tree.is_empty());
+        for (state, events, is_derived) in targets.into_iter().flatten() {
+            self.shelf(address.kind, state).put(address, events, is_derived, see);
+        }
+        if part.role == Role::Lifetime {
+            self.lifetime = events.iter().filter_map(|event| Lifetime::parse(event.value?)).max();
+            // On a node where nobody reads the key, the members of earlier collections would
+            // otherwise count as a key, and the upkeep would not find them.
+            self.settle(self.lifetime.unwrap_or_default().floor);
+        }
+    }
+
+    /// Returns the shelf of this kind and state, and adds it if there is none.
+    fn shelf(&mut self, kind: Kind, state: State) -> &mut Shelf {
+        let at = self.shelves.partition_point(|shelf| (shelf.kind, shelf.state) < (kind, state));
+        if self.shelves.get(at).is_none_or(|shelf| (shelf.kind, shelf.state) != (kind, state)) {
+            // Nearly every key has one shelf or two, and a `Vec` would reserve room for four.
+            self.shelves.reserve_exact(1);
+            self.shelves.insert(at, Shelf::new(kind, state));
+        }
+        &mut self.shelves[at]
+    }
+
+    /// Returns the entry that a member's record with these events shows. `joined` takes the value
+    /// of concurrent versions of a sum.
+    #[inline]
+    fn shown_of<'e>(
+        &self,
+        part: PartKey<'_>,
+        events: &[EntryRef<'e>],
+        joined: &'e mut Bytes<'static>,
+    ) -> Option<EntryRef<'e>> {
+        part.role.of()?;
+        let values = events.iter().filter(|it| it.value.is_some() && !self.is_cleared(part, it));
+        let newest = values.clone().max_by_key(|event| event.rank())?;
+        if !part.role.is_sum() || events.len() == 1 || values.clone().count() == 1 {
+            return Some(*newest);
+        }
+        // The increments that a reset has not seen keep their own time and expiry.
+        let counting = values.clone().filter(|sum| is_member(part.role, sum.value));
+        let newest = counting.max_by_key(|event| event.rank()).unwrap_or(newest);
+        *joined = values.filter_map(|event| Sum::parse(event.value?)).reduce(Sum::join)?.to_bytes();
+        Some(EntryRef { value: Some(joined), ..*newest })
+    }
+
+    /// Returns the state of a record that shows `entry`, and notes its time.
+    #[inline]
+    fn state_for(&mut self, role: Role, entry: &EntryRef<'_>) -> State {
+        if !is_member(role, entry.value) {
+            return State::Reset;
+        }
+        let written = entry.original().stamp.millis();
+        // The first member after an expiry must not mix with the old ones: the next reader would
+        // have to separate them one by one.
+        if self.cutoff_at(written) > self.cutoff {
+            self.settle(written);
+        }
+        self.note_written(written);
+        self.state_at(written)
+    }
+
+    fn state_at(&self, written: Millis) -> State {
+        if written >= self.cutoff { State::Shown } else { State::Hidden }
+    }
+
+    fn note_written(&mut self, written: Millis) {
+        self.oldest = self.oldest.min(written);
+        self.newest = self.newest.max(written);
+    }
+
+    fn forget_times(&mut self) {
+        self.oldest = Millis(u64::MAX);
+        self.newest = Millis(0);
+    }
+
+    /// Follows a change of the clear marker `marker`, which `is_there` afterwards or not.
+    fn follow_marker(&mut self, marker: PartKey<'_>, is_there: bool, cleared: &mut Cleared) {
+        if !is_there {
+            cleared.markers.remove(&marker.to_bytes()[..]);
+            self.reach.take_if(|_| self.shelves.iter().all(|shelf| shelf.kind != Kind::Markers));
+        } else if cleared.markers.insert(marker.to_bytes().into()) {
+            self.clear(marker.key, &Reach::parse(marker.name), cleared);
+        }
+    }
+
+    /// Makes the members spare that a new marker with this reach removes. That takes constant time,
+    /// unless some were written concurrently.
+    fn clear(&mut self, key: &[u8], new: &Reach, cleared: &mut Cleared) {
+        let reach = self.reach.get_or_insert_default();
+        if reach.includes(new) {
+            return;
+        }
+        reach.join(new);
+        let covers_all = reach.includes(&self.tally.reach());
+        self.forget_times();
+        let mut removed = Vec::new();
+        for shelf in self.shelves.iter_mut().filter(|shelf| shelf.members_of().is_some()) {
+            shelf.state = State::Spare;
+            removed.push((
+                shelf.kind,
+                shelf.tree.clone(),
+                std::mem::take(&mut shelf.summary).index,
+            ));
+        }
+        self.sort();
+        for (kind, tree, index) in removed {
+            if !covers_all {
+                let spare = |member: RowRef<'_, '_>| member.rows().for_each(|row| self.spare(row));
+                Rows::in_tree(kind, &tree).all(spare).for_each(drop);
+            }
+            cleared.push_all(key, kind, tree, index);
+        }
+    }
+
+    /// Shows the record of `row` again, if a new marker has spared one of its events.
+    fn spare(&mut self, row: RowRef<'_, '_>) {
+        with_event(row, |part, event| {
+            if row.is_derived() || !self.is_cleared(part, event) {
+                let address = Address::of(part);
+                let mut events = Vec::new();
+                self.events(&address, &mut |event| events.push(event.to_entry()));
+                let events: Vec<_> = events.iter().map(Entry::as_ref).collect();
+                self.set(part, &address, &events, &mut |_| ());
+            }
+        });
+    }
+
+    fn sort(&mut self) {
+        self.shelves.sort_by_key(|shelf| (shelf.kind, shelf.state));
+    }
+
+    /// The cutoff at `now`: members that were written before the cutoff are hidden.
+    #[inline]
+    fn cutoff_at(&self, now: Millis) -> Millis {
+        self.lifetime.map_or(Millis(0), |lifetime| lifetime.cutoff(now))
+    }
+
+    /// Returns true if [`Large::settle`] would change nothing at `now`.
+    #[inline]
+    pub(super) fn is_settled(&self, now: Millis) -> bool {
+        self.cutoff == self.cutoff_at(now)
+    }
+
+    /// Hides the members that have expired at `now`, and shows the others.
+    pub(super) fn settle(&mut self, now: Millis) {
+        let cutoff = self.cutoff_at(now);
+        let before = std::mem::replace(&mut self.cutoff, cutoff);
+        if before == cutoff {
+            return;
+        }
+        let (from, to) = if before < cutoff {
+            (State::Shown, State::Hidden)
+        } else {
+            (State::Hidden, State::Shown)
+        };
+        let [earlier, later] = [before.min(cutoff), before.max(cutoff)];
+        if self.newest < earlier || self.oldest >= later {
+            return;
+        }
+        // Usually a collection expires as a whole. A transaction keeps its time, so it may read
+        // after a reader whose time is later.
+        let moves_all = [self.oldest, self.newest].map(|it| self.state_at(it)) == [to; 2];
+        let kinds: Vec<Kind> = self.in_state(from).map(|shelf| shelf.kind).collect();
+        for kind in kinds {
+            let staying = self.in_state(to).find(|shelf| shelf.kind == kind);
+            let staying = staying.map_or(0, |shelf| shelf.tree.len());
+            let source = self.shelf(kind, from).clone();
+            let stays = |member: RowRef<'_, '_>| self.state_at(member.written()) == from;
+            let kept =
+                if moves_all { 0 } else { source.rows().all(stays).filter(|it| *it).count() };
+            if staying + kept >= source.tree.len() - kept {
+                self.sort_out(&source);
+                continue;
+            }
+            // Fewer members move if the two shelves change their roles.
+            for shelf in
+                self.shelves.iter_mut().filter(|it| it.kind == kind && it.members_of().is_some())
+            {
+                shelf.state = if shelf.state == from { to } else { from };
+            }
+            self.sort();
+            let unsure = |shelf: &&Shelf| {
+                shelf.members_of().is_some() && (shelf.state == from || !moves_all)
+            };
+            let shelves: Vec<Shelf> =
+                self.shelves.iter().filter(|it| it.kind == kind).filter(unsure).cloned().collect();
+            shelves.iter().for_each(|shelf| self.sort_out(shelf));
+        }
+        self.shelves.retain(|shelf| !shelf.tree.is_empty());
+    }
+
+    /// Moves the records that do not belong on a shelf, of which `source` is a clone.
+    fn sort_out(&mut self, source: &Shelf) {
+        let mut check = |row: RowRef<'_, '_>| {
+            let state = self.state_at(row.written());
+            if state == source.state {
+                return;
+            }
+            with_event(row, |part, event| {
+                let address = Address::of(part);
+                self.shelf(source.kind, source.state).put(&address, &[], false, &mut |_| ());
+                let event = slice::from_ref(event);
+                self.shelf(source.kind, state).put(&address, event, row.is_derived(), &mut |_| ());
+            });
+        };
+        source.rows().all(|member| member.rows().for_each(&mut check)).for_each(drop);
+    }
+}

@@ -1,0 +1,280 @@
+//! The members of one type that readers see, in their order.
+
+use super::member::{self, has_increments, member, order_of_score, score_of_order, share};
+use super::member::{Summed, with_increments};
+use super::rows::Rows;
+use super::shelf::Summary;
+use crate::map::UNWALKED_BITS;
+use crate::page::{Kind, RowRef, Spot};
+use std::borrow::Cow;
+use std::ops::Range;
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents, Sum, Total, stream_filing};
+use tombolo_data::{Member, Part};
+
+type Listed<'a> = Box<dyn Iterator<Item = Member<'a>> + 'a>;
+
+/// The members of one type under one key.
+#[derive(Clone, Copy)]
+pub(super) struct Members<'a> {
+    pub(super) of: CollectionType,
+    pub(super) key: &'a [u8],
+    pub(super) rows: Rows<'a>,
+    /// `None` for the one page of a small collection, which a pass over it sums up quickly.
+    pub(super) summary: Option<&'a Summary>,
+}
+
+/// Returns the member of a sorted set that an entry of its index stands for.
+#[inline]
+fn scored<'a>(entry: RowRef<'_, 'a>) -> Member<'a> {
+    let odd = entry.value().filter(|value| !value.is_empty());
+    let score = odd.unwrap_or_else(|| Bytes::copied(&score_of_order(entry.order())));
+    Member::placed(entry.name(), 0, score, entry.expires())
+}
+
+/// The sort key of a member in score order.
+fn by_score<'m>(member: &'m Member<'_>) -> (u64, &'m [u8]) {
+    (order_of_score(member.score()), member.name())
+}
+
+impl<'a> Members<'a> {
+    /// Number of members. Individually expired fields count until they are swept.
+    #[inline]
+    pub(super) fn len(self) -> usize {
+        self.rows.len()
+    }
+
+    fn index(self) -> Option<Rows<'a>> {
+        self.summary.map(|summary| Rows::in_tree(Kind::Index, &summary.index))
+    }
+
+    fn all(self) -> impl Iterator<Item = Member<'a>> {
+        self.rows.all(move |row| member(self.of, row))
+    }
+
+    /// Number of fields whose own expiry has passed at `now`.
+    #[inline]
+    pub(super) fn expired(self, now: Millis) -> usize {
+        if self.of != CollectionType::Hash {
+            return 0;
+        }
+        match self.index() {
+            Some(index) if index.len() == 0 => 0,
+            Some(index) => index.rank(Spot { order: now.0.saturating_add(1), name: &[] }),
+            None if !self.rows.may_expire() => 0,
+            None => self.all().filter(|field| !field.is_visible(now)).count(),
+        }
+    }
+
+    /// Returns true if these are fields whose own expiries have all passed at `now`.
+    #[inline]
+    pub(super) fn are_all_expired(self, now: Millis) -> bool {
+        self.rows.may_expire() && self.expired(now) == self.len()
+    }
+
+    /// The highest position of a member.
+    pub(super) fn last_position(self) -> u64 {
+        let position = |row: RowRef<'_, '_>| match has_increments(row) {
+            true => member::position(self.of, row),
+            false => self.of.split(&row.value().unwrap_or_default()).0,
+        };
+        self.rows.all(position).max().unwrap_or(0)
+    }
+
+    /// The member with this name.
+    #[inline]
+    pub(super) fn get(self, name: &[u8]) -> Option<Member<'a>> {
+        self.rows.get(self.rows.kind.spot(name), |row| member(self.of, row))
+    }
+
+    /// The rank of a member: by its score in a sorted set, by its place in a list.
+    pub(super) fn rank(self, name: &[u8]) -> Option<usize> {
+        let found = self.get(name)?;
+        Some(match self.of {
+            CollectionType::SortedSet => self.count_before(found.score(), name),
+            _ => self.count_below(name),
+        })
+    }
+
+    /// Number of members of a sorted set that sort before `score` and `name`.
+    pub(super) fn count_before(self, score: f64, name: &[u8]) -> usize {
+        let order = order_of_score(score);
+        match self.index() {
+            Some(index) => index.rank(Spot { order, name }),
+            None => self.all().filter(|member| by_score(member) < (order, name)).count(),
+        }
+    }
+
+    /// Number of the records of a stream whose names sort before `name`.
+    pub(super) fn count_below(self, name: &[u8]) -> usize {
+        self.rows.rank(self.rows.kind.spot(name))
+    }
+
+    /// The records of a stream that are filed under `number`, from the name `from` to just before
+    /// `to`, with their count.
+    pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, Listed<'a>) {
+        let Some(index) = self.index() else {
+            let between = self.range(self.count_below(from)..self.count_below(to));
+            let is_filed = |it: &Member<'_>| stream_filing(it.name(), it.value()) == Some(number);
+            let found: Vec<_> = between.filter(is_filed).collect();
+            return (found.len(), Box::new(found.into_iter()));
+        };
+        let [first, end] = [from, to].map(|name| index.rank(Spot { order: number, name }));
+        let found = index.range(first..end, move |entry| self.get(&entry.name())).flatten();
+        (end.saturating_sub(first), Box::new(found))
+    }
+
+    /// The runs that the entries of a stream belong to.
+    pub(super) fn extents(self) -> Cow<'a, Extents> {
+        self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
+            let mut extents = Extents::default();
+            self.all().for_each(|record| extents.add(record.name(), record.value()));
+            Cow::Owned(extents)
+        })
+    }
+
+    /// The member with this rank.
+    #[inline]
+    pub(super) fn nth(self, rank: usize) -> Option<Member<'a>> {
+        if self.of == CollectionType::SortedSet || rank >= self.len() {
+            return self.range(rank..rank.saturating_add(1)).next();
+        }
+        let (page, within) = self.rows.page_at(rank);
+        Some(member(self.of, page.row(page.nth(within))))
+    }
+
+    /// The members with these ranks, in their order.
+    #[inline]
+    pub(super) fn range(self, ranks: Range<usize>) -> Listed<'a> {
+        match (self.of, self.index()) {
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.range(ranks, scored)),
+            (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks)),
+            (of, _) => Box::new(self.rows.range(ranks, move |row| member(of, row))),
+        }
+    }
+
+    /// The members with these ranks, from the last to the first.
+    #[inline]
+    pub(super) fn range_back(self, ranks: Range<usize>) -> Listed<'a> {
+        match (self.of, self.index()) {
+            (CollectionType::SortedSet, Some(index)) => Box::new(index.range_back(ranks, scored)),
+            (CollectionType::SortedSet, None) => Box::new(self.sorted(ranks).rev()),
+            (of, _) => Box::new(self.rows.range_back(ranks, move |row| member(of, row))),
+        }
+    }
+
+    /// The members of a small sorted set with these ranks.
+    fn sorted(self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Member<'a>> {
+        let page = self.rows.page_at(0).0;
+        let order = |row| order_of_score(member(self.of, row).score());
+        let mut all = Vec::with_capacity(page.len());
+        all.extend(page.members().map(|row| (order(row), row.at())));
+        // Names are read only among equal scores.
+        let name = |at| page.row(at).name();
+        all.sort_unstable_by(|one, other| {
+            one.0.cmp(&other.0).then_with(|| name(one.1).cmp(&name(other.1)))
+        });
+        let chosen = all.into_iter().take(ranks.end).skip(ranks.start);
+        chosen.map(move |(_, at)| member(self.of, page.row(at)))
+    }
+
+    /// Continues a scan from `cursor` (0 starts one). Passes about `count` members to `see`, and
+    /// returns the next cursor, 0 at the end. Members that exist throughout a scan are passed once.
+    /// Those of a small collection, a list or a stream are passed in one call.
+    pub(super) fn scan(self, cursor: u64, count: usize, see: &mut dyn FnMut(Member<'_>)) -> u64 {
+        // A cursor that did not come from a scan may be too large. A small collection honours it
+        // too: the scan may have begun when it was large, or on another node.
+        let first = cursor.checked_mul(1 << UNWALKED_BITS);
+        let Some(order) = first.filter(|_| cursor == 0 || self.rows.kind.is_hashed()) else {
+            return 0;
+        };
+        let mut rest = self.rows.from(Spot { order, name: &[] });
+        let mut last = cursor;
+        let mut left = if self.summary.is_some() { count } else { usize::MAX };
+        while let Some(row) = rest.member() {
+            let place = row.order() >> UNWALKED_BITS;
+            // No cursor could resume between two members with the same one.
+            if left == 0 && place != last {
+                return place;
+            }
+            last = place;
+            left = left.saturating_sub(1);
+            see(member(self.of, row));
+            rest.advance();
+        }
+        0
+    }
+
+    /// Returns true if a member has increments.
+    pub(super) fn has_sums(self) -> bool {
+        let may_have = matches!(self.of, CollectionType::Hash | CollectionType::SortedSet);
+        let in_page = || may_have && self.rows.all(has_increments).any(|it| it);
+        self.of == CollectionType::Counter || self.summary.map_or_else(in_page, |it| it.summed > 0)
+    }
+
+    /// Calls `look` with the records of the member `name`, if it has increments.
+    #[inline]
+    pub(super) fn summed<R>(
+        self,
+        name: &[u8],
+        look: impl FnOnce(Summed<'_, 'a>) -> R,
+    ) -> Option<R> {
+        let may_have = match (self.of, self.summary) {
+            (CollectionType::Hash | CollectionType::SortedSet, None) => {
+                self.rows.may_have_increments()
+            }
+            (_, summary) => summary.is_some_and(|summary| summary.summed > 0),
+        };
+        let look =
+            |row: RowRef<'_, 'a>| has_increments(row).then(|| with_increments(row, self.key, look));
+        may_have.then(|| self.rows.get(self.rows.kind.spot(name), look))??
+    }
+
+    /// Passes each sum of a member to `see`, the oldest first. In a counter all are its sums.
+    #[inline]
+    pub(super) fn sums(self, name: &[u8], see: &mut dyn FnMut(&Part<'a>)) {
+        if self.of != CollectionType::Counter {
+            self.summed(name, |summed| summed.sums().for_each(see));
+        } else if self.len() == 1 {
+            let page = self.rows.page_at(0).0;
+            see(&page.row(page.start()).part(self.key));
+        } else {
+            let mut sums: Vec<_> = self.rows.parts(self.key).collect();
+            sums.sort_by_key(|sum| sum.entry().original());
+            sums.iter().for_each(see);
+        }
+    }
+
+    /// The last value that a member was set to, without its increments.
+    pub(super) fn base(self, name: &[u8]) -> Option<Bytes<'a>> {
+        let base = |row: RowRef<'_, 'a>| match has_increments(row) {
+            true => with_increments(row, &[], |it| {
+                it.base(self.of).map(|(_, value)| Bytes::copied(value))
+            }),
+            false => Some(member(self.of, row).into_value()),
+        };
+        self.rows.get(self.rows.kind.spot(name), base)?
+    }
+
+    /// A hash of the members, which is the same however they lie in pages. A fold of sums leaves it
+    /// as it is.
+    pub(super) fn fingerprint(self) -> u64 {
+        if self.of == CollectionType::Counter {
+            let mut total = Total::default();
+            let mut newest = None;
+            self.sums(&[], &mut |sum| {
+                total = total + Sum::total_in(sum.entry().value);
+                newest = Some(sum.version());
+            });
+            let value = Bytes::joined(&total.whole.to_be_bytes(), &total.part.to_be_bytes());
+            let whole = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
+            return whole.map_or(0, |whole| share(self.of, &[], &whole));
+        }
+        self.summary.map(|summary| summary.fingerprint).unwrap_or_else(|| {
+            let of_row = |row: RowRef<'_, '_>| {
+                member::shown(self.of, row, |it| share(self.of, &row.name(), it))
+            };
+            self.rows.all(of_row).fold(0, u64::wrapping_add)
+        })
+    }
+}

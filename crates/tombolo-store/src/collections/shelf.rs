@@ -1,0 +1,189 @@
+//! Shelves: the rows of a large collection that have the same kind and the same state.
+
+use super::member::{self, has_increments, index_order, score_of_order, share};
+use super::rows::Rows;
+use super::tree::Tree;
+use crate::page::{Address, Anchor, Kind, Row, RowRef, Spot};
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::encoding::{Bytes, CollectionType, Extents};
+
+/// The meaning of a shelf's rows for readers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum State {
+    /// Members that readers see. Each record has one row.
+    Shown,
+    /// Members of an earlier collection that expired. They return if it turns out that another
+    /// island renewed the collection in time.
+    Hidden,
+    /// Sums whose increments are all cancelled by a reset.
+    Reset,
+    /// Events that only the core reads: lifetimes, markers, tombstones, events that a marker has
+    /// removed, and siblings. Another shelf has a derived row for siblings.
+    Spare,
+}
+
+#[derive(Clone)]
+pub(super) struct Shelf {
+    pub(super) kind: Kind,
+    pub(super) state: State,
+    pub(super) tree: Tree,
+    /// Kept while the members are shown or hidden.
+    pub(super) summary: Summary,
+}
+
+/// The facts about the members of a shelf that would take a pass over all of them.
+#[derive(Clone, Default)]
+pub(super) struct Summary {
+    /// The members that have an [`index_order`].
+    pub(super) index: Tree,
+    /// The runs of a stream's entries.
+    pub(super) extents: Extents,
+    /// The sum of the members' shares.
+    pub(super) fingerprint: u64,
+    /// Number of members that have increments.
+    pub(super) summed: usize,
+}
+
+/// The entry of a member in the index. It shows a sorted set's member without a further search.
+#[derive(PartialEq)]
+struct Indexed {
+    order: u64,
+    expires: Option<Millis>,
+    /// The value, if it does not follow from the order, as with a score of -0.
+    odd: Option<Bytes<'static>>,
+}
+
+impl Summary {
+    /// Adds a member or takes it away, except for the index. Returns its entry there.
+    #[inline]
+    fn count(
+        &mut self,
+        of: CollectionType,
+        name: &[u8],
+        entry: &EntryRef<'_>,
+        is_added: bool,
+    ) -> Option<Indexed> {
+        let share = share(of, name, entry);
+        let value = entry.value.unwrap_or_default();
+        let signed = if is_added { share } else { share.wrapping_neg() };
+        self.fingerprint = self.fingerprint.wrapping_add(signed);
+        match of {
+            CollectionType::Stream if is_added => self.extents.add(name, value),
+            CollectionType::Stream => self.extents.remove(name, value),
+            _ => {}
+        }
+        let order = index_order(of, name, entry)?;
+        let is_scored = of == CollectionType::SortedSet;
+        let odd = (is_scored && *value != score_of_order(order)).then(|| Bytes::copied(value));
+        Some(Indexed { order, expires: entry.expires.filter(|_| is_scored), odd })
+    }
+
+    /// Does the same as [`Summary::count`] for the member that begins with `row`.
+    fn count_row(
+        &mut self,
+        of: CollectionType,
+        row: RowRef<'_, '_>,
+        is_added: bool,
+    ) -> Option<Indexed> {
+        let summed = usize::from(has_increments(row));
+        self.summed = if is_added { self.summed + summed } else { self.summed - summed };
+        member::shown(of, row, |entry| self.count(of, &row.name(), entry, is_added))
+    }
+
+    /// Moves a member in the index. Returns what [`Tree::put`] does.
+    #[inline]
+    fn reindex(&mut self, name: &[u8], before: Option<Indexed>, after: Option<Indexed>) -> usize {
+        if before == after {
+            return 0;
+        }
+        let mut put = |order, new: &mut [Row<'_>]| {
+            self.index.put(&Address::in_index(Spot { order, name }), new, &mut |_| ())
+        };
+        let removed = before.map_or(0, |before| put(before.order, &mut []));
+        let Some(Indexed { order, expires, odd }) = after else { return removed };
+        let row = Row::in_index(Spot { order, name }, expires, odd.as_deref().unwrap_or_default());
+        removed + put(order, &mut [row])
+    }
+}
+
+impl Shelf {
+    pub(super) fn new(kind: Kind, state: State) -> Shelf {
+        Shelf { kind, state, tree: Tree::default(), summary: Summary::default() }
+    }
+
+    /// Returns the shelf that has the one page `bytes`.
+    pub(super) fn of_page(kind: Kind, state: State, anchor: Anchor, bytes: &[u8]) -> Shelf {
+        let mut shelf = Shelf { tree: Tree::of_page(anchor, bytes), ..Shelf::new(kind, state) };
+        if let Some(of) = shelf.members_of() {
+            let summary = &mut shelf.summary;
+            let add = |row: RowRef<'_, '_>| {
+                let indexed = summary.count_row(of, row, true);
+                summary.reindex(&row.name(), None, indexed);
+            };
+            Rows::in_tree(kind, &shelf.tree).all(add).for_each(drop);
+        }
+        shelf
+    }
+
+    /// The type of the members, if they are shown or hidden.
+    #[inline]
+    pub(super) fn members_of(&self) -> Option<CollectionType> {
+        match (self.kind, self.state) {
+            (Kind::Of(of), State::Shown | State::Hidden) => Some(of),
+            _ => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn rows(&self) -> Rows<'_> {
+        Rows::in_tree(self.kind, &self.tree)
+    }
+
+    /// Memory of the shelf, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Shelf>() + self.tree.bytes() + self.summary.index.bytes()
+    }
+
+    /// Returns true if the shelf has a row of the record at `address`.
+    pub(super) fn has(&self, address: &Address<'_>) -> bool {
+        let has = |member: RowRef<'_, '_>| member.rows().any(|row| row.is_of(address));
+        self.rows().get(address.spot, has) == Some(true)
+    }
+
+    /// Replaces the rows of the record at `address` by those of `events`, and passes the old ones
+    /// to `see`. Returns what [`Tree::put`] does.
+    pub(super) fn put(
+        &mut self,
+        address: &Address<'_>,
+        events: &[EntryRef<'_>],
+        is_derived: bool,
+        see: &mut dyn FnMut(RowRef<'_, '_>),
+    ) -> usize {
+        let row = |event| Row::new(address, event).derived(is_derived);
+        let rows: &mut [Row<'_>] = match events {
+            [only] => &mut [row(only)],
+            _ => &mut events.iter().map(row).collect::<Vec<_>>(),
+        };
+        let of = self.members_of();
+        let Shelf { tree, summary, .. } = self;
+        let mut before = None;
+        let mut is_summed = address.is_increments();
+        let copied = tree.put(address, rows, &mut |member| {
+            let Some(member) = member else { return };
+            member.rows().filter(|row| row.is_of(address)).for_each(&mut *see);
+            is_summed |= has_increments(member);
+            before = of.and_then(|of| summary.count_row(of, member, false));
+        });
+        let Some(of) = of else { return copied };
+        debug_assert!(events.len() <= 1, "readers see one row of a record");
+        let name = address.spot.name;
+        let after = match is_summed {
+            true => {
+                let rows = Rows::in_tree(address.kind, tree);
+                rows.get(address.spot, |member| summary.count_row(of, member, true)).flatten()
+            }
+            false => events.first().and_then(|event| summary.count(of, name, event, true)),
+        };
+        copied + summary.reindex(name, before, after)
+    }
+}

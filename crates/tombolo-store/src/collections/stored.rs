@@ -1,0 +1,311 @@
+//! Collections as the map holds them, and as the core reads them: all events, whatever they mean.
+//!
+//! The record of a small collection has its pages. That of a large one has a [`Slot`], whose
+//! content changes in place under a short lock.
+
+use super::cleared::Cleared;
+use super::large::Large;
+use super::rows::Rows;
+use super::shelf::{Shelf, State};
+use super::small::{Small, replaced};
+use crate::heap::Compaction;
+use crate::page::{Address, Kind, Row};
+use crate::record::{Gone, Rare, Record};
+use parking_lot::{RwLock, RwLockWriteGuard};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Millis};
+use tombolo_data::Part;
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+
+/// Bytes that a row takes at least beside its payload.
+const CELL: usize = 3;
+
+/// Bytes that a collection takes at least beside its key and its rows.
+const COLLECTION: usize = 56;
+
+/// Bytes that a large collection takes more than a small one.
+const TREES: usize = 1_100;
+
+/// The records of collections that a walk passes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Parts {
+    /// All records.
+    All,
+    /// Only the sums of counters, of which a collection has few.
+    Counters,
+}
+
+/// The facts about a collection that its table counts.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Standing {
+    /// True if readers see a member, until the deadline.
+    pub(super) shows: bool,
+    /// True if there may be a member from after the deadline.
+    pub(super) is_late: bool,
+    pub(super) deadline: Option<Millis>,
+    pub(crate) bytes: usize,
+}
+
+impl Standing {
+    /// Returns the standings of a collection before and after its record is replaced. They leave
+    /// out a deadline that has no effect on the difference.
+    #[inline]
+    pub(crate) fn of(records: [Option<&Record>; 2]) -> [Standing; 2] {
+        let [before, after] =
+            records.map(|it| it.filter(|it| Slot::of(it).is_none()).map(Small::of));
+        let is_alike = before.zip(after).is_some_and(|(before, after)| {
+            before.shows() == after.shows() && before.has_lifetime_of(after)
+        });
+        records.map(|record| match record {
+            Some(record) if is_alike => Standing { bytes: record.length(), ..Standing::default() },
+            record => record.map(Standing::of_record).unwrap_or_default(),
+        })
+    }
+
+    pub(super) fn of_record(record: &Record) -> Standing {
+        if let Some(slot) = Slot::of(record) {
+            return slot.0.read().counted;
+        }
+        let small = Small::of(record);
+        let deadline = small.lifetime().and_then(Lifetime::expires);
+        Standing { shows: small.shows(), is_late: false, deadline, bytes: record.length() }
+    }
+}
+
+/// The place of a large collection.
+pub(crate) struct Slot(RwLock<Held>);
+
+#[derive(Clone)]
+struct Held {
+    large: Arc<Large>,
+    /// The standing after the last write. Readers may hide members since.
+    counted: Standing,
+}
+
+impl Slot {
+    /// The slot in the record of a collection, if that is large.
+    #[inline]
+    pub(crate) fn of(record: &Record) -> Option<&Slot> {
+        let Rare::Attached(attached) = record.as_rare()? else { return None };
+        attached.downcast_ref()
+    }
+
+    /// Returns a record with a new slot for the collection `key`, whose record is `old`. Changes of
+    /// one of them leave the other as it is.
+    pub(crate) fn copy(key: &[u8], old: Option<&Record>) -> Record {
+        let held = old.and_then(Slot::of).map(|slot| slot.0.read().clone()).unwrap_or_else(|| {
+            let large = old.map_or(Small::EMPTY, Small::of).to_large();
+            Held { counted: standing(key, &large), large: Arc::new(large) }
+        });
+        let record = Record::rare(key, Rare::Attached(Arc::new(Slot(RwLock::new(held)))));
+        old.inspect(|old| record.continue_use(old));
+        record
+    }
+
+    /// A snapshot of the collection.
+    #[inline]
+    pub(super) fn get(&self) -> Arc<Large> {
+        Arc::clone(&self.0.read().large)
+    }
+
+    /// A snapshot of the collection as it is at `now`.
+    #[inline]
+    pub(super) fn at(&self, now: Millis) -> Arc<Large> {
+        Some(self.get()).filter(|large| large.is_settled(now)).unwrap_or_else(|| {
+            // The lifetime has ended since the last read. The first reader hides the members.
+            let mut held = self.0.write();
+            Arc::make_mut(&mut held.large).settle(now);
+            Arc::clone(&held.large)
+        })
+    }
+
+    /// Locks the collection for changes that readers see as a whole.
+    #[inline]
+    pub(crate) fn change(&self) -> Changing<'_> {
+        Changing(self.0.write())
+    }
+
+    /// Moves some pages that `compaction` names, from `from` on: the number of a tree, and a rank.
+    /// Returns the place at which to go on.
+    pub(crate) fn compact(
+        &self,
+        (tree, rank): (usize, usize),
+        compaction: &mut Compaction,
+    ) -> Option<(usize, usize)> {
+        let mut held = self.0.write();
+        let next = Arc::make_mut(&mut held.large).trees_mut().nth(tree)?.compact(rank, compaction);
+        Some(next.map_or((tree + 1, 0), |rank| (tree, rank)))
+    }
+}
+
+fn standing(key: &[u8], large: &Large) -> Standing {
+    let deadline = large.lifetime().and_then(Lifetime::expires);
+    Standing {
+        shows: large.in_state(State::Shown).next().is_some(),
+        is_late: deadline.is_some_and(|deadline| large.newest() >= deadline),
+        deadline,
+        bytes: key.len() + large.bytes(),
+    }
+}
+
+/// The lock of a large collection. Readers see no change until it is dropped.
+pub(crate) struct Changing<'a>(RwLockWriteGuard<'a, Held>);
+
+/// The result of changes of a large collection.
+pub(crate) struct Changed {
+    /// The standing before and after.
+    pub(crate) standings: [Standing; 2],
+    /// Bytes of replaced pages that a reader or a capture keeps.
+    pub(crate) copied: usize,
+    /// The record to take the place of the slot's, if the collection has become small or empty.
+    pub(crate) shrunk: Option<Option<Record>>,
+}
+
+impl Changing<'_> {
+    /// Does what [`Large::replace`] describes.
+    #[inline]
+    pub(crate) fn replace(
+        &mut self,
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: &[EntryRef<'_>],
+        cleared: &mut Cleared,
+    ) {
+        Arc::make_mut(&mut self.0.large).replace(part, gone, new, cleared);
+    }
+
+    /// Sums up the changes of the collection in `record`.
+    pub(crate) fn finish(&mut self, record: &Record) -> Changed {
+        let Held { large, counted } = &mut *self.0;
+        let after = standing(record.key(), large);
+        let shrunk = Small::of_large(record.key(), large).ok();
+        shrunk.iter().flatten().for_each(|small| small.continue_use(record));
+        Changed {
+            standings: [std::mem::replace(counted, after), after],
+            copied: if large.has_copied() { Arc::make_mut(large).take_copied() } else { 0 },
+            shrunk,
+        }
+    }
+}
+
+/// Passes the events of the record `part` in the collection `found` to `see`.
+#[inline]
+pub(crate) fn events(found: &Record, part: PartKey<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+    let address = Address::of(part);
+    match Slot::of(found) {
+        // Without the lock, because `see` may read the collection too.
+        Some(slot) => slot.get().events(&address, see),
+        None => Small::of(found).rows(address.kind).events(&address, see),
+    }
+}
+
+/// Returns the bytes that an event of the record `part` takes at least. The first of a collection
+/// stands for its key too.
+pub(crate) fn size_of(part: PartKey<'_>, event: &EntryRef<'_>, is_first: bool) -> usize {
+    let size = CELL + Row::new(&Address::of(part), event).size();
+    size + if is_first { COLLECTION + part.key.len() } else { 0 }
+}
+
+/// Returns the bytes that the collection `found` takes more, if a new event makes it large.
+pub(crate) fn leap(found: &Record, part: PartKey<'_>, event: EntryRef<'_>) -> usize {
+    // The event may be there already.
+    let gone = &mut Gone::These(&[event.dot]);
+    let leaps =
+        Slot::of(found).is_none() && replaced(Some(found), part, gone, Some(event)).is_err();
+    if leaps { TREES } else { 0 }
+}
+
+/// A snapshot of all events of a collection.
+#[derive(Clone)]
+pub(crate) struct Stored {
+    /// `None` if the collection has no events.
+    pub(super) record: Option<Record>,
+    pub(super) large: Option<Arc<Large>>,
+}
+
+impl Stored {
+    /// The collection that readers find in an item of the map.
+    pub(crate) fn shown(item: &Record) -> Stored {
+        Stored::of(item.shown().first())
+    }
+
+    pub(crate) fn of(record: Option<&Record>) -> Stored {
+        Stored { record: record.cloned(), large: record.and_then(Slot::of).map(Slot::get) }
+    }
+
+    pub(crate) fn record(&self) -> Option<&Record> {
+        self.record.as_ref()
+    }
+
+    /// Passes the key of each record after `after` to `see`, with its events, until `see` breaks.
+    /// The records of one member are passed together. Returns the last key, if `see` has broken.
+    ///
+    /// The order is the same whether the collection is small or large.
+    pub(crate) fn walk(
+        &self,
+        parts: Parts,
+        after: Option<PartKey<'_>>,
+        mut see: impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+    ) -> Option<Box<[u8]>> {
+        let record = self.record.as_ref()?;
+        let after = after.map(Address::of);
+        let mut all: Vec<Rows<'_>> = match &self.large {
+            Some(large) => large.shelves().iter().map(Shelf::rows).collect(),
+            None => Small::of(record).all().collect(),
+        };
+        all.retain(|rows| {
+            let is_wanted = parts == Parts::All || rows.kind == Kind::Of(CollectionType::Counter);
+            is_wanted && rows.len() > 0 && after.is_none_or(|after| after.kind <= rows.kind)
+        });
+        let mut kinds = all.chunk_by(|one, other| one.kind == other.kind);
+        kinds.find_map(|shelves| {
+            let after = after.filter(|after| after.kind == shelves[0].kind);
+            walk(record.key(), shelves, after.as_ref(), &mut see)
+        })
+    }
+}
+
+/// Does [`Stored::walk`] for the `shelves` of one kind, by merging them.
+fn walk(
+    key: &[u8],
+    shelves: &[Rows<'_>],
+    after: Option<&Address<'_>>,
+    see: &mut impl FnMut(&[u8], &[Part<'_>]) -> ControlFlow<()>,
+) -> Option<Box<[u8]>> {
+    let mut cursors: Vec<_> = shelves
+        .iter()
+        .map(|rows| after.map_or_else(|| rows.at(0), |it| rows.from(it.spot)))
+        .collect();
+    let mut events = Vec::new();
+    let mut record = Vec::new();
+    loop {
+        let firsts = cursors.iter_mut().filter_map(|cursor| {
+            cursor.member().map(|it| (if shelves.len() > 1 { it.order() } else { 0 }, it.name()))
+        });
+        let (_, name) = firsts.min()?;
+        events.clear();
+        for cursor in &mut cursors {
+            let Some(member) = cursor.member().filter(|it| shelves.len() == 1 || it.name() == name)
+            else {
+                continue;
+            };
+            events.extend(member.rows().filter(|row| !row.is_derived()).map(|row| row.part(key)));
+            cursor.advance();
+        }
+        if after.is_some_and(|after| *after.spot.name == *name) {
+            continue;
+        }
+        events.sort_by(|one, other| {
+            (one.role(), one.key().name).cmp(&(other.role(), other.key().name))
+        });
+        let mut is_enough = false;
+        for siblings in events.chunk_by(|one, other| one.key() == other.key()) {
+            siblings[0].key().encode(&mut record);
+            is_enough |= see(&record, siblings).is_break();
+        }
+        if is_enough {
+            return Some(record.into());
+        }
+    }
+}

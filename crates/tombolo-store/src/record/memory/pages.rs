@@ -1,0 +1,201 @@
+//! Records whose values are pages: they are put together from pieces, and change by edits.
+
+use super::{Extra, Header, REFERENCES, ROOMY, Record, block_length};
+use crate::fetch::{LINE, fetch};
+use std::mem::MaybeUninit;
+use std::ops::Range;
+use std::slice;
+use std::sync::atomic::Ordering;
+use tombolo_core::{Dot, Incarnation, Stamp};
+
+/// Number of bytes at the beginning of a record that [`Record::fetch`] asks for.
+const FETCHED: usize = 2_048;
+
+/// The replacement of some bytes of a value by two pieces.
+pub(crate) struct Edit<'a> {
+    pub(crate) old: Range<usize>,
+    pub(crate) new: [&'a [u8]; 2],
+}
+
+impl Edit<'_> {
+    #[inline]
+    fn added(&self) -> usize {
+        self.new[0].len() + self.new[1].len()
+    }
+}
+
+/// The rest of the value of a new record, which is not written yet.
+pub(crate) struct Filler<'a>(&'a mut [MaybeUninit<u8>]);
+
+impl Filler<'_> {
+    /// Lets `fill` write all of `value`. Panics if it leaves a part.
+    #[inline]
+    pub(super) fn fill(value: &mut [MaybeUninit<u8>], fill: impl FnOnce(&mut Filler<'_>)) {
+        let mut filler = Filler(value);
+        fill(&mut filler);
+        assert!(filler.0.is_empty(), "the pieces fill the value");
+    }
+
+    /// Appends a piece. Panics if there is no room for it.
+    #[inline]
+    pub(crate) fn put(&mut self, piece: &[u8]) {
+        if !piece.is_empty() {
+            let room = self.0.split_off_mut(..piece.len());
+            let room = room.expect("the pieces are not longer than the value");
+            // SAFETY: `room` has the length of `piece`, and is borrowed exclusively.
+            unsafe { piece.as_ptr().copy_to_nonoverlapping(room.as_mut_ptr().cast(), piece.len()) };
+        }
+    }
+}
+
+impl Record {
+    /// Creates the record of `key` with this version, whose value `fill` puts: `length` bytes.
+    #[inline]
+    pub(crate) fn packed(
+        key: &[u8],
+        version: (Dot, Stamp),
+        length: usize,
+        fill: impl FnOnce(&mut Filler<'_>),
+    ) -> Record {
+        Record::with_flags(0, key, version, length, fill)
+    }
+
+    /// Does the same as [`Record::packed`] without a key, and leaves some room for edits.
+    #[inline]
+    pub(crate) fn leaf(
+        version: (Dot, Stamp),
+        length: usize,
+        fill: impl FnOnce(&mut Filler<'_>),
+    ) -> Record {
+        Record::with_flags(ROOMY, &[], version, length, fill)
+    }
+
+    #[inline]
+    fn with_flags(
+        flags: u8,
+        key: &[u8],
+        (dot, stamp): (Dot, Stamp),
+        length: usize,
+        fill: impl FnOnce(&mut Filler<'_>),
+    ) -> Record {
+        let header = Header {
+            seq: dot.seq.to_ne_bytes(),
+            stamp: stamp.0.to_ne_bytes(),
+            origin: dot.origin.0.to_ne_bytes(),
+            flags,
+            ..Header::empty()
+        };
+        let extra = Extra::Event { expires: None, owner: None, original: None };
+        Record::allocate(header, extra, key, length, fill)
+    }
+
+    /// The dot and the stamp.
+    #[inline]
+    pub(crate) fn version(&self) -> (Dot, Stamp) {
+        let Header { seq, stamp, origin, .. } = *self.header();
+        let origin = Incarnation(u64::from_ne_bytes(origin));
+        (Dot { origin, seq: u64::from_ne_bytes(seq) }, Stamp(u64::from_ne_bytes(stamp)))
+    }
+
+    /// The value. It is empty if there is none.
+    #[inline]
+    pub(crate) fn value(&self) -> &[u8] {
+        let (key_at, key) = self.key_span();
+        self.bytes(key_at + key, self.header().value as usize)
+    }
+
+    /// Prefetches the record. A search in a page would otherwise wait for one line after the other.
+    #[inline]
+    pub(crate) fn fetch(&self) {
+        let first = self.0.as_ptr().cast::<u8>();
+        let length = (self.header().value as usize).min(FETCHED);
+        (LINE..length).step_by(2 * LINE).for_each(|at| fetch(first.wrapping_add(at)));
+    }
+
+    /// Returns true if the record has another owner.
+    #[inline]
+    pub(crate) fn is_shared(&self) -> bool {
+        // `Acquire` orders the reads of owners that have gone before the writes of this one.
+        self.header().count.load(Ordering::Acquire) & REFERENCES > 1
+    }
+
+    /// Returns a copy of a record of [`Record::packed`] or [`Record::leaf`] with `edits`, which
+    /// ascend and do not overlap.
+    #[inline]
+    pub(crate) fn spliced(&self, edits: &[Edit<'_>]) -> Record {
+        let value = self.value();
+        let length =
+            edits.iter().fold(value.len(), |sum, edit| sum + edit.added() - edit.old.len());
+        let flags = self.header().flags & ROOMY;
+        Record::with_flags(flags, self.key(), self.version(), length, |filler| {
+            let mut end = 0;
+            for Edit { old, new } in edits {
+                filler.put(&value[end..old.start]);
+                filler.put(new[0]);
+                filler.put(new[1]);
+                end = old.end;
+            }
+            filler.put(&value[end..]);
+        })
+    }
+
+    /// Does the same as [`Record::spliced`], and in place if the record has no other owner and its
+    /// block stays the right one.
+    pub(crate) fn splice(&mut self, edits: &[Edit<'_>]) {
+        let mut length = self.value().len();
+        let start = self.length() - length;
+        let block = |length: usize| block_length(self.header().flags, start + length);
+        let room = block(length);
+        let mut reached = length;
+        let stays = edits.iter().rev().all(|edit| {
+            assert!(edit.old.start <= edit.old.end && edit.old.end <= reached, "edits lie within");
+            reached = reached + edit.added() - edit.old.len();
+            block(reached) == room
+        });
+        if !stays || self.is_shared() {
+            *self = self.spliced(edits);
+            return;
+        }
+        // SAFETY: No other reference to the record exists: a map counts as an owner until its
+        // readers have left. The loop above has checked that each edit lies within the value as it
+        // is by then, and that the block has room for the result. The pieces cannot be borrowed
+        // from the record, because it is borrowed exclusively.
+        unsafe {
+            let value = self.0.cast::<u8>().add(start);
+            for edit @ Edit { old, new: [one, other] } in edits.iter().rev() {
+                let at = value.add(old.start);
+                if edit.added() != old.len() {
+                    at.add(edit.added()).copy_from(value.add(old.end), length - old.end);
+                    length = length + edit.added() - old.len();
+                }
+                let room = slice::from_raw_parts_mut(at.cast().as_ptr(), edit.added());
+                Filler::fill(room, |room| [one, other].iter().for_each(|piece| room.put(piece)));
+            }
+            self.0.as_mut().value = u32::try_from(length).expect("a value is shorter than 4 GiB");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_have_the_same_result_in_place_and_in_a_copy() {
+        let version = (Dot { origin: Incarnation(1), seq: 2 }, Stamp(3));
+        let mut model: Vec<u8> = (0..100).collect();
+        let mut record =
+            Record::leaf(version, 100, |value| model.chunks(7).for_each(|it| value.put(it)));
+        for step in 0..60_u8 {
+            let kept = step.is_multiple_of(5).then(|| (record.clone(), model.clone()));
+            let new = [step; 9];
+            let (added, removed) = if step < 30 { (9, 2) } else { (1, 12) };
+            let first = Edit { old: 1..2, new: [&new[..2], &[]] };
+            record.splice(&[first, Edit { old: 40..40 + removed, new: [&new[..added], b"!"] }]);
+            model.splice(40..40 + removed, [&new[..added], b"!"].concat());
+            model.splice(1..2, [step; 2]);
+            assert_eq!((record.value(), record.version()), (&model[..], version));
+            assert!(kept.is_none_or(|(record, model)| record.value() == model));
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! The store's part in a compaction of the heap.
+
+use super::ConcurrentStore;
+use crate::collections::Slot;
+use crate::heap::Compaction;
+use crate::map::Step;
+use crate::record::Record;
+use crate::{block, walk};
+
+/// The trees of pages that a compaction has met, and not finished.
+#[derive(Default)]
+pub(super) struct Moving {
+    /// The keys of large collections. The last one is under way.
+    keys: Vec<Box<[u8]>>,
+    /// The place in that collection.
+    within: (usize, usize),
+    /// The rank among the deadlines, while these are under way.
+    deadlines: Option<usize>,
+}
+
+impl ConcurrentStore {
+    /// Does one step of a compaction, starting at `from` (0 at first): moves records out of the
+    /// closed arenas. Returns the start of the next step, or `None` at the end.
+    pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
+        block::clear_cache();
+        if self.move_pages(compaction) {
+            return Some(from);
+        }
+        let (is_collection, position) = walk::split(from);
+        let map = if is_collection { &mut self.pages } else { &mut self.writer };
+        map.move_slots(position, |slots| compaction.moves(slots));
+        let Step { items, next } = map.step(position);
+        let mut copies: Vec<Record> = Vec::new();
+        for (_, old) in items {
+            self.moving.keys.extend(Slot::of(&old).map(|_| old.key().into()));
+            copies.extend(old.moved(compaction));
+        }
+        copies.iter().for_each(|copy| map.place(copy.key()).put(copy.clone()));
+        if next.is_none() {
+            map.free_removed();
+            self.moving.deadlines = is_collection.then_some(0);
+        }
+        walk::after(is_collection, next)
+    }
+
+    /// Moves some pages of trees. Returns false if none is waiting.
+    fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
+        let Moving { keys, within, deadlines } = &mut self.moving;
+        if let Some(key) = keys.last() {
+            let found = self.pages.get(key);
+            let next =
+                found.as_deref().and_then(Slot::of).and_then(|it| it.compact(*within, compaction));
+            *within = next.unwrap_or_default();
+            keys.pop_if(|_| next.is_none());
+            return true;
+        }
+        let Some(rank) = *deadlines else { return false };
+        *deadlines = self.records.collections.compact(rank, compaction);
+        true
+    }
+}

@@ -1,0 +1,119 @@
+//! Changes of the records of collections.
+
+use super::ConcurrentStore;
+use crate::collections::{Changed, Slot, Standing, replaced_in_small};
+use crate::record::{Gone, Record};
+use tombolo_core::{EntryRef, Store};
+use tombolo_data::encoding::PartKey;
+
+impl ConcurrentStore {
+    /// Calls `look` with the record of the collection `key`, as an open batch has left it.
+    #[inline]
+    pub(super) fn with_collection(&self, key: &[u8], look: impl FnOnce(&Record)) {
+        match self.batch.draft(key) {
+            Some(draft) => _ = draft.map(look),
+            None => _ = self.pages.get(key).as_deref().map(look),
+        }
+    }
+
+    /// Does [`ConcurrentStore::substitute`] for the record `part`, whose key is `key`.
+    #[inline]
+    pub(super) fn replace_part(
+        &mut self,
+        key: &[u8],
+        part: PartKey<'_>,
+        gone: &mut Gone<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        // A range shows only the keys that readers see, so a key may enter the index early.
+        let has_value = new.is_some_and(|new| new.value.is_some());
+        self.records.index.iter().filter(|_| has_value).for_each(|index| index.insert(key));
+        let may_leave = !has_value && self.records.index.is_some();
+        if self.batch.is_open {
+            self.batch.unlisted.extend(may_leave.then(|| key.into()));
+            return self.replace_part_in_batch(key, part, gone, new);
+        }
+        self.records.count_change(false);
+        let old = self.pages.get(part.key);
+        match old.as_deref().and_then(|record| Some((record, Slot::of(record)?))) {
+            Some((record, slot)) => {
+                let mut changing = slot.change();
+                changing.replace(part, gone, new.as_slice(), &mut self.cleared);
+                let changed = changing.finish(record);
+                drop(changing);
+                self.count(part.key, changed.standings);
+                self.end_change(part.key, changed);
+            }
+            None => {
+                let old = old.as_deref();
+                let record = replaced_in_small(old, part, gone, new).unwrap_or_else(|_| {
+                    let large = Slot::copy(part.key, old);
+                    let mut changing = Slot::of(&large).expect("it is large").change();
+                    changing.replace(part, gone, new.as_slice(), &mut self.cleared);
+                    changing.finish(&large);
+                    drop(changing);
+                    Some(large)
+                });
+                self.count(part.key, Standing::of([old, record.as_ref()]));
+                self.put_collection(part.key, |_| record);
+            }
+        }
+        self.records.count_change(false);
+        if may_leave {
+            self.unlist(key);
+        }
+    }
+
+    /// Follows a change of the collection `key` with the table's counts.
+    #[inline]
+    pub(super) fn count(&self, key: &[u8], standings: [Standing; 2]) {
+        self.records.collections.count(key, standings, || self.has_string(key));
+        self.count_bytes(standings[0].bytes, standings[1].bytes);
+    }
+
+    /// Does what follows changes of the large collection `key` once its lock is released.
+    #[inline]
+    pub(super) fn end_change(&mut self, key: &[u8], Changed { copied, shrunk, .. }: Changed) {
+        if copied > 0 {
+            self.captures.pin(copied);
+        }
+        // Both records show the same, so readers may find either.
+        if let Some(small) = shrunk {
+            self.count(key, Standing::of([self.pages.get(key).as_deref(), small.as_ref()]));
+            self.put_collection(key, |_| small);
+        }
+    }
+
+    /// Replaces the item of the collection `key` with the result of `change`.
+    #[inline]
+    pub(super) fn put_collection(
+        &mut self,
+        key: &[u8],
+        change: impl FnOnce(Option<&Record>) -> Option<Record>,
+    ) {
+        let collections = &self.records.collections;
+        let place = self.pages.place(key);
+        let old = place.get();
+        let replaced = old.as_deref().map(Record::length);
+        match change(old.as_deref()) {
+            Some(record) => {
+                if replaced.is_none() {
+                    collections.count_item(true);
+                }
+                place.put(record);
+            }
+            None => {
+                place.remove();
+                replaced.inspect(|_| collections.count_item(false));
+            }
+        }
+        self.note_removed(replaced.unwrap_or(0));
+    }
+
+    /// Takes the record `key` of a collection out of the ordered index, if it has no value.
+    pub(super) fn unlist(&self, key: &[u8]) {
+        let mut has_value = false;
+        self.entries(key, &mut |entry| has_value |= entry.value.is_some());
+        self.records.index.iter().filter(|_| !has_value).for_each(|index| index.remove(key));
+    }
+}
