@@ -37,6 +37,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (77_089_395_444_336, "an element comes and goes in a list that has an equal one"),
         (65_301_952_823_324, "a node leaves with increments that only its snapshot has"),
         (65_301_952_804_016, "a list is shortened just before it expires, and then watched"),
+        (51_720_043_883_372, "a full cache restores a lifetime, and reclaims it to make room"),
         (158_338_516_458_646, "a value goes with its owner before it meets an older one"),
     ];
     for (seed, case) in rare {

@@ -251,9 +251,8 @@ impl Join {
         for entry in &found.entries {
             self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
-                let is_restored = content.restore(&found.key, entry.as_ref(), &self.asked);
-                self.has_refused |= !is_restored;
-                self.has_merged |= is_restored;
+                // That is no progress: making room may reclaim the entry again, for ever.
+                self.has_refused |= !content.restore(&found.key, entry.as_ref(), &self.asked);
             }
             content.merge(&found.key, &dead, Some(entry.as_ref()));
         }
