@@ -3,7 +3,7 @@
 use std::fmt;
 
 use anyhow::{anyhow, bail};
-use tombolo_redis::protocol::Failure;
+use tombolo_redis::protocol::{Failure, parse_i64};
 use tombolo_redis::rdb::{self, Item, StreamItem};
 use tombolo_redis::{DATABASES, MAX_RECORD, Subject};
 
@@ -11,6 +11,9 @@ use crate::text::{bytes, shortened};
 
 /// Room in the record of a member for all but its key, its name and its value, in bytes.
 const OVERHEAD: usize = 64;
+
+/// Bytes of memory that a node needs for a key, beside its name and its items.
+pub(super) const KEY_MEMORY: usize = 80;
 
 /// A key of one database.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -67,6 +70,19 @@ pub(super) fn size_of(item: Item<'_>) -> usize {
         Item::Stream(StreamItem::Entry { fields, .. }) => fields.iter().map(|it| it.len()).sum(),
         Item::Stream(StreamItem::Pending { group, consumer, .. }) => group.len() + consumer.len(),
         Item::Stream(_) => 0,
+    }
+}
+
+/// Returns about the bytes of memory that a node needs for an item (`docs/sizing.md`).
+pub(super) fn memory_of(item: Item<'_>) -> usize {
+    match item {
+        Item::String(value) => value.len(),
+        Item::Element(value) => value.len() + 11,
+        Item::Member(name) if parse_i64(name).is_some() => 13,
+        Item::Member(name) => name.len() + 21,
+        Item::Scored(name, _) => 2 * name.len() + 35,
+        Item::Field(..) => size_of(item) + 14,
+        Item::Stream(_) => size_of(item) + 28,
     }
 }
 

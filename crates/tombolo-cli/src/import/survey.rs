@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use tombolo_redis::lua::Library;
 use tombolo_redis::rdb::{Entry, Reader, Type};
 
-use super::key::{Key, is_numbered, size_of};
+use super::key::{KEY_MEMORY, Key, is_numbered, memory_of, size_of};
 use super::progress::{say, show};
 use crate::text::{bytes, grouped};
 
@@ -29,6 +29,8 @@ pub(super) struct Survey {
     keys: BTreeMap<u64, BTreeMap<&'static str, u64>>,
     /// Bytes of all keys and values that have not expired.
     pub(super) size: u64,
+    /// Estimate of the memory that they take on each node, in bytes.
+    memory: u64,
     /// The sources of the libraries that can be carried.
     pub(super) libraries: Vec<Vec<u8>>,
     /// The database of the first writes behind the file, if the source is itself a replica.
@@ -100,14 +102,17 @@ impl Survey {
         reader: &mut Reader<BufReader<&File>>,
     ) -> anyhow::Result<()> {
         let mut size = key.name.len();
+        let mut memory = KEY_MEMORY + key.name.len();
         let mut refusal = None;
         reader.items(|item| {
+            memory += memory_of(item);
             size += size_of(item);
             refusal = refusal.take().or_else(|| key.refusal(item));
             anyhow::Ok(())
         })?;
         let Some(refusal) = refusal else {
             self.size += size as u64;
+            self.memory += memory as u64;
             return Ok(());
         };
         self.findings.push(format!("{key}: {refusal}"));
@@ -125,6 +130,7 @@ impl Survey {
         }
         let libraries = self.libraries.len();
         say(format!("{} of keys and values, {libraries} libraries of functions", bytes(self.size)));
+        say(format!("they need about {} of memory on each node", bytes(self.memory)));
         if !self.has_checksum {
             say("the data has no checksum, so damage may go unnoticed");
         }

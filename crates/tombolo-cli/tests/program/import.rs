@@ -257,6 +257,38 @@ fn a_file_that_is_damaged_or_cannot_be_carried_changes_nothing() {
 }
 
 #[test]
+fn a_dry_run_tells_the_memory_that_the_data_will_take() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let node = node(&[]);
+    let mut batch = Batch::default();
+    for at in 0..10_000 {
+        let text = format!("some text {at:06}");
+        batch.push(["SET", &format!("string:{at}"), &text]);
+        batch.push(["HSET", &format!("hash:{}", at / 10), &format!("field{}", at % 10), &text]);
+        batch.push(["RPUSH", "list", &text]);
+        batch.push(["ZADD", "board", &at.to_string(), &text]);
+    }
+    connect(&redis.address).exchange(&batch).unwrap();
+    let number_after = |text: &str, words: &str| -> f64 {
+        text.split_once(words).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    let used = || match run(&node.resp(), "INFO memory") {
+        Reply::Bulk(Some(info)) => number_after(&info, "used_memory:"),
+        other => panic!("{other:?}"),
+    };
+    let file = redis.save();
+    let said = import(&file, &node, &["--dry-run"], 0);
+    assert!(said.contains("MiB of memory on each node"), "{said}");
+    let before = used();
+    import(&file, &node, &[], 0);
+    let estimate = number_after(&said, "need about ") * f64::from(1 << 20);
+    // The node frees the buffers of the import a little later.
+    wait_until("the estimate is about right", || {
+        (0.7..1.5).contains(&(estimate / (used() - before)))
+    });
+}
+
+#[test]
 fn all_writes_are_followed_after_either_kind_of_snapshot() {
     for diskless in ["yes", "no"] {
         let Some(redis) = Redis::start(&["--repl-diskless-sync", diskless]) else { return };
