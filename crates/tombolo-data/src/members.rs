@@ -211,7 +211,7 @@ impl Members {
         })
     }
 
-    /// Approximate memory of the collection, in bytes. That of a large one follows from a sample.
+    /// Approximate memory of the collection, in bytes: that of its pages.
     pub fn bytes(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.bytes())
     }
