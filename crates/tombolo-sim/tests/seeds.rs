@@ -53,6 +53,13 @@ fn the_upkeep_finds_the_members_of_an_earlier_collection() {
     assert!(failure.is_none(), "{failure:?}");
 }
 
+/// Two nodes begin alone, each while its clock is wrong, and refuse each other's time.
+#[test]
+fn two_lone_nodes_link_once_their_clocks_are_corrected() {
+    let failure = run_seed(17_641_571_172_395, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -189,7 +189,9 @@ impl ClusterClock {
     }
 
     fn choose(&mut self, steady: Millis) {
-        let Some(middle) = self.majority(steady) else {
+        // Two nodes that never met, and refuse each other, would otherwise keep two wrong times.
+        let Some(middle) = self.majority(steady).or(self.peers.is_empty().then_some(self.own))
+        else {
             // The wait of `PATIENCE` restarts whenever there is no majority.
             self.left_since = None;
             return;
@@ -391,6 +393,17 @@ mod tests {
         bench.clock.count("b:1", -(HOUR as i64), bench.steady);
         assert_eq!(bench.ahead(), 0);
         assert!(bench.clock.is_wrong(bench.clock.own_error()));
+    }
+
+    #[test]
+    fn a_lone_node_follows_its_corrected_clock_although_another_refuses_it() {
+        let mut bench = Bench::new(0);
+        bench.own = HOUR as i64;
+        bench.pass(1_000);
+        bench.clock.count("a:1", -2 * HOUR as i64, bench.steady);
+        bench.own = 0;
+        bench.pass(1_000);
+        assert_eq!(bench.ahead(), 0);
     }
 
     #[test]
