@@ -119,6 +119,9 @@ fn a_killed_node_is_down_and_is_forgotten_by_all_nodes() {
         assert!(view.members.iter().all(|member| member.name != "n3"), "{:?}", view.members);
         assert_eq!(status(node).0, 0);
     }
+    for node in &nodes[..2] {
+        node.process.wait_for_output("the tables give up what they have kept for it");
+    }
     assert!(forget(&nodes[2]).1.contains("no member is called \"n3\""));
 }
 

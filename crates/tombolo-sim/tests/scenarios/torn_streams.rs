@@ -71,3 +71,19 @@ fn a_group_that_skips_more_than_it_searches_for_gaps_raises_an_alarm() {
          send 1 XGROUP DESTROY k0 h"
     ));
 }
+
+#[test]
+fn a_gap_with_more_entries_of_other_runs_than_are_searched_raises_an_alarm() {
+    for (own, alarm) in [(60, "-"), (70, "gaps")] {
+        let add = (0..own).map(|id| format!("XADD k0 2-{} v a", id + 2)).collect::<Vec<_>>();
+        on_two_nodes(&format!(
+            "{SPLIT} \n send 0 {ADD} \n send 1 {}
+             heal 0 1 \n link 0 1 \n come 1 0 asked
+             deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 10
+             {SPLIT} \n gave-up 1 -
+             send 1 XGROUP CREATE k0 h $ \n gave-up 1 {alarm}
+             send 1 XGROUP DESTROY k0 h",
+            add.join(" ; ")
+        ));
+    }
+}
