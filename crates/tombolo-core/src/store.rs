@@ -13,9 +13,29 @@ pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 /// Bytes that a record which lies by itself takes at least, beside its key and value.
 const OVERHEAD: usize = 48;
 
-/// Returns the bytes that an event of `key` takes at least, if its record lies by itself.
-pub fn size_of_record(key: &[u8], entry: &EntryRef<'_>) -> usize {
-    key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD
+/// A change of one key that a sync would make.
+#[derive(Debug)]
+pub struct Replacement<'a> {
+    /// The key of the record.
+    pub key: &'a [u8],
+    /// The entries that go.
+    pub gone: Vec<Dot>,
+    /// The entries that come.
+    pub new: Vec<EntryRef<'a>>,
+}
+
+impl Replacement<'_> {
+    /// Returns about the bytes that `store` gains, if each entry of the key lies by itself.
+    pub fn growth_as_record<S: Store + ?Sized>(&self, store: &S) -> i64 {
+        let size = |entry: &EntryRef<'_>| {
+            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD) as i64
+        };
+        let mut growth = self.new.iter().map(size).sum();
+        store.entries(self.key, &mut |entry| {
+            growth -= if self.gone.contains(&entry.dot) { size(&entry) } else { 0 };
+        });
+        growth
+    }
 }
 
 /// The place at which a walk over a store goes on. The default is the beginning.
@@ -82,10 +102,10 @@ pub trait Store {
         }
     }
 
-    /// Returns the bytes that an event of `key` takes at least, if a walk has it after one of the
-    /// key `previous`. Neighbours may share memory.
-    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, _previous: &[u8]) -> usize {
-        size_of_record(key, entry)
+    /// Returns the bytes that the store would gain by `changes`, which are in the order of a walk.
+    /// That is less than 0 if it would shrink. Takes about as long as the changes themselves.
+    fn growth(&self, changes: &[Replacement<'_>]) -> i64 {
+        changes.iter().map(|change| change.growth_as_record(self)).sum()
     }
 
     /// The keys of the clear markers: records that delete the events of other records (rule 15).

@@ -90,8 +90,8 @@ impl Store for SimStore {
         }
     }
 
-    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, previous: &[u8]) -> usize {
-        self.shipped.size_of(key, entry, previous)
+    fn growth(&self, changes: &[tombolo_core::Replacement<'_>]) -> i64 {
+        self.shipped.growth(changes)
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {

@@ -31,13 +31,11 @@ pub(super) struct Dead {
     pub(super) dot: Dot,
     /// True if the event has an expiry.
     pub(super) expires: bool,
-    /// Memory that its removal frees, as far as a survey needs to know.
-    pub(super) bytes: usize,
 }
 
 impl Dead {
-    fn of(key: &[u8], entry: &EntryRef<'_>, bytes: usize) -> Dead {
-        Dead { key: key.into(), dot: entry.dot, expires: entry.expires.is_some(), bytes }
+    fn of(key: &[u8], entry: &EntryRef<'_>) -> Dead {
+        Dead { key: key.into(), dot: entry.dot, expires: entry.expires.is_some() }
     }
 }
 
@@ -71,7 +69,7 @@ impl Removals {
     pub(super) fn find_in(&self, op: &OpRef<'_>, seen: &VersionVector) -> Option<Dead> {
         let dot = op.entry.dot;
         let is_gone = self.end.is_dead(dot, seen) || dot.is_in(&self.end.reclaimed);
-        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry, 0))
+        (is_gone && op.entry.value.is_some()).then(|| Dead::of(op.key, &op.entry))
     }
 
     /// Does one step. Returns the dead events that it found, or `None` when the search is complete.
@@ -147,8 +145,7 @@ impl Removals {
         *next = replica.store().walk(from, &mut |key, entry| {
             let dot = entry.dot;
             if dead.get(&dot.origin).is_some_and(|dead| dead.contains(dot.seq)) {
-                let previous = found.last().map_or(&[][..], |previous| &previous.key);
-                found.push(Dead::of(key, &entry, replica.store().size_of(key, &entry, previous)));
+                found.push(Dead::of(key, &entry));
             }
         });
         for Dead { dot, .. } in &found {

@@ -4,13 +4,15 @@
 //! survey finds what the merged table needs, and can then remove the dead records first.
 
 use super::join;
-use super::removals::Removals;
+use super::removals::{Dead, Removals};
 use crate::clock::{Dots, VersionVector};
 use crate::content::Content;
-use crate::entry::EntryRef;
+use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
-use crate::store::Store;
+use crate::store::{Replacement, Store};
+use alloc::vec;
+use alloc::vec::Vec;
 
 /// Bytes that a record takes at most beside its key and value, with its share of its collection.
 const MOST_OVERHEAD: u64 = 512;
@@ -179,16 +181,21 @@ impl Survey {
             }
             return goes_on;
         };
-        for dead in found.iter().filter(|dead| !dead.dot.is_in(&self.spared)) {
+        let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared));
+        if self.pass == Pass::Counting {
+            let removal = |dead| {
+                let Dead { key, dot, .. }: &Dead = dead;
+                Replacement { key, gone: vec![*dot], new: Vec::new() }
+            };
+            self.bytes += content.replica().store().growth(&found.map(removal).collect::<Vec<_>>());
+            return true;
+        }
+        for dead in found {
             let store = content.replica().store();
             let time = content.replica().time();
-            let is_free = || {
-                !store.may_hide_others(&dead.key)
-                    || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time)
-            };
-            if self.pass == Pass::Counting {
-                self.bytes -= dead.bytes as i64;
-            } else if is_free() {
+            let is_free = !store.may_hide_others(&dead.key)
+                || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
+            if is_free {
                 // The table may have stopped catching up meanwhile.
                 content.replica_mut().run_ahead(self.horizon.iter());
                 join::remove(content, dead, seen, removals.end());
@@ -208,32 +215,30 @@ impl Survey {
 
 /// Returns the bytes that a table gains by `keys` of a responder that has `seen`.
 fn growth<S: Store>(replica: &Replica<S>, keys: &[ChunkKey], seen: &VersionVector) -> i64 {
-    let previous = core::iter::once(&[][..]).chain(keys.iter().map(|found| &*found.key));
-    keys.iter()
-        .zip(previous)
-        .map(|(found, previous)| growth_by(replica, found, previous, seen))
-        .sum()
+    let changes: Vec<_> = keys.iter().filter_map(|found| change_by(replica, found, seen)).collect();
+    replica.store().growth(&changes)
 }
 
-/// Returns the bytes that a key gains, which follows the key `previous`. Concurrent values stay
-/// side by side until the merge is over, unless the last writer wins.
-fn growth_by<S: Store>(
+/// Returns the change of a key, if it gains an entry. Concurrent values stay side by side until the
+/// merge is over, unless the last writer wins.
+fn change_by<'a, S: Store>(
     replica: &Replica<S>,
-    found: &ChunkKey,
-    previous: &[u8],
+    found: &'a ChunkKey,
     seen: &VersionVector,
-) -> i64 {
-    let size = |entry: EntryRef<'_>| replica.store().size_of(&found.key, &entry, previous) as i64;
+) -> Option<Replacement<'a>> {
     let origins = replica.origins();
     let is_new =
         |dot| !origins.refuses(dot) && !origins.is_live(dot) || replica.reclaimed().contains(dot);
-    let new = found.entries.iter().filter(|entry| is_new(entry.dot));
-    let Some(mut growth) = new.map(|entry| size(entry.as_ref())).reduce(|a, b| a + b) else {
-        return 0;
-    };
-    replica.store().entries(&found.key, &mut |entry| {
-        let may_go = seen.covers(entry.dot) || replica.remembers_deletes();
-        growth -= if may_go && !found.lists(entry.dot) { size(entry) } else { 0 };
+    let new: Vec<_> =
+        found.entries.iter().filter(|entry| is_new(entry.dot)).map(Entry::as_ref).collect();
+    if new.is_empty() {
+        return None;
+    }
+    let mut gone = Vec::new();
+    replica.store().entries(&found.key, &mut |EntryRef { dot, .. }| {
+        let may_go = seen.covers(dot) || replica.remembers_deletes();
+        let comes_again = new.iter().any(|entry| entry.dot == dot);
+        gone.extend((may_go && !found.lists(dot) || comes_again).then_some(dot));
     });
-    growth
+    Some(Replacement { key: &found.key, gone, new })
 }

@@ -21,7 +21,7 @@ pub(crate) use cleared::Cleared;
 pub use collection::Collection;
 pub(crate) use small::replaced as replaced_in_small;
 pub use stored::Parts;
-pub(crate) use stored::{Changed, Slot, Standing, Stored, events, leap, size_of};
+pub(crate) use stored::{Changed, Slot, Standing, Stored, events, growth};
 
 use crate::heap::Compaction;
 use crate::map::{Map, POSITIONS, UNWALKED_BITS};

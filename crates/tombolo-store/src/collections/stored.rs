@@ -9,23 +9,17 @@ use super::rows::Rows;
 use super::shelf::{Shelf, State};
 use super::small::{Small, replaced};
 use crate::heap::Compaction;
-use crate::page::{Address, Kind, Row};
+use crate::page::{Address, Kind};
 use crate::record::{Gone, Rare, Record};
 use parking_lot::{RwLock, RwLockWriteGuard};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::{EntryRef, Millis, Replacement};
 use tombolo_data::Part;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 
-/// Bytes that a row takes at least beside its payload.
-const CELL: usize = 3;
-
-/// Bytes that a collection takes at least beside its key and its rows.
-const COLLECTION: usize = 56;
-
 /// Bytes that a large collection takes more than a small one.
-const TREES: usize = 1_100;
+const TREES: i64 = 1_100;
 
 /// The records of collections that a walk passes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -200,20 +194,36 @@ pub(crate) fn events(found: &Record, part: PartKey<'_>, see: &mut dyn FnMut(Entr
     }
 }
 
-/// Returns the bytes that an event of the record `part` takes at least. The first of a collection
-/// stands for its key too.
-pub(crate) fn size_of(part: PartKey<'_>, event: &EntryRef<'_>, is_first: bool) -> usize {
-    let size = CELL + Row::new(&Address::of(part), event).size();
-    size + if is_first { COLLECTION + part.key.len() } else { 0 }
-}
-
-/// Returns the bytes that the collection `found` takes more, if a new event makes it large.
-pub(crate) fn leap(found: &Record, part: PartKey<'_>, event: EntryRef<'_>) -> usize {
-    // The event may be there already.
-    let gone = &mut Gone::These(&[event.dot]);
-    let leaps =
-        Slot::of(found).is_none() && replaced(Some(found), part, gone, Some(event)).is_err();
-    if leaps { TREES } else { 0 }
+/// Returns the bytes that the collection `key` gains by `changes`, by making them to a copy.
+pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'_>]) -> i64 {
+    let bytes =
+        |record: Option<&Record>| record.map_or(0, |it| Standing::of_record(it).bytes as i64);
+    let before = bytes(found.as_ref());
+    let is_large = |record: &Option<Record>| record.as_ref().and_then(Slot::of).is_some();
+    let mut copy = if is_large(&found) { Some(Slot::copy(key, found.as_ref())) } else { found };
+    for change in changes {
+        let part = PartKey::parse(change.key).expect("it belongs to the collection");
+        let mut gone = &change.gone[..];
+        for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None))
+        {
+            let gone = &mut Gone::These(std::mem::take(&mut gone));
+            if !is_large(&copy) {
+                copy = replaced(copy.as_ref(), part, gone, new)
+                    .unwrap_or_else(|_| Some(Slot::copy(key, copy.as_ref())));
+            }
+            if let Some(slot) = copy.as_ref().and_then(Slot::of) {
+                slot.change().replace(part, gone, new.as_slice(), &mut Cleared::default());
+            }
+        }
+    }
+    let finished = copy.as_ref().and_then(|it| Some(Slot::of(it)?.change().finish(it)));
+    let after = match finished {
+        Some(Changed { shrunk: Some(small), .. }) => bytes(small.as_ref()),
+        // The next step of a walk may find the rest dead too, and would not see the trees go.
+        Some(_) if changes.iter().all(|it| it.new.is_empty()) => bytes(copy.as_ref()) - TREES,
+        _ => bytes(copy.as_ref()),
+    };
+    after - before
 }
 
 /// A snapshot of all events of a collection.

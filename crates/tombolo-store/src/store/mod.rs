@@ -18,7 +18,8 @@ use compacting::Moving;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector};
+use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
+use tombolo_core::{Replacement, Store, VersionVector};
 use tombolo_data::Arrivals;
 use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
 
@@ -223,16 +224,17 @@ impl Store for ConcurrentStore {
         self.commit_batch();
     }
 
-    fn size_of(&self, key: &[u8], entry: &EntryRef<'_>, previous: &[u8]) -> usize {
-        let Some(part) = PartKey::parse(key) else {
-            return tombolo_core::size_of_record(key, entry);
+    fn growth<'a>(&self, changes: &[Replacement<'a>]) -> i64 {
+        let collection = |change: &Replacement<'a>| PartKey::parse(change.key).map(|part| part.key);
+        let growth = |run: &[Replacement<'a>]| {
+            let Some(key) = collection(&run[0]) else {
+                return run.iter().map(|change| change.growth_as_record(self)).sum();
+            };
+            let mut found = None;
+            self.with_collection(key, |record| found = Some(record.clone()));
+            collections::growth(key, found, run)
         };
-        let previous = PartKey::parse(previous).filter(|previous| previous.key == part.key);
-        let mut size = collections::size_of(part, entry, previous.is_none());
-        if previous.is_none_or(|previous| previous.role != part.role) {
-            self.with_collection(part.key, |found| size += collections::leap(found, part, *entry));
-        }
-        size
+        changes.chunk_by(|one, other| collection(one) == collection(other)).map(growth).sum()
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {

@@ -2,7 +2,7 @@
 
 use crate::common::{NOW, Writer, beside};
 use std::collections::BTreeSet;
-use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Mark, Stamp, Store};
+use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Mark, Replacement, Stamp, Store};
 use tombolo_data::Collection;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
 use tombolo_store::{Order, Reader, visits};
@@ -194,4 +194,29 @@ fn members_change_together_with_the_other_keys_of_a_batch() {
             last = now;
         }
     });
+}
+
+#[test]
+fn the_growth_by_several_members_is_known_before_they_come() {
+    let entry = |seq, value| EntryRef {
+        dot: Dot { origin: Incarnation(2), seq },
+        stamp: Stamp(seq),
+        mark: Mark::default(),
+        expires: None,
+        value: Some(value),
+    };
+    let value = CollectionType::Hash.stored(1, &[7; 30]);
+    let keys: Vec<_> = (0..5).map(|name| field(b"key", &[b'n', name])).collect();
+    // Somewhere in this range the page becomes a tree, but only by all five.
+    for before in 0..80 {
+        let (mut writer, reader) = Writer::open(Order::Hashed);
+        (0..before).for_each(|name| writer.put(&field(b"key", &[name]), &value));
+        let change = |(seq, key)| Replacement { key, gone: vec![], new: vec![entry(seq, &value)] };
+        let changes: Vec<_> = (1..).zip(keys.iter().map(Vec::as_slice)).map(change).collect();
+        let expected = reader.bytes() as i64 + writer.store.growth(&changes);
+        let count = reader.collections().get(b"key", NOW).map_or(0, |found| found.count());
+        assert_eq!(count, usize::from(before));
+        changes.iter().for_each(|it| writer.store.replace(it.key, &[], Some(it.new[0])));
+        assert_eq!(reader.bytes() as i64, expected, "after {before} members");
+    }
 }
