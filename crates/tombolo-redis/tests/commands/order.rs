@@ -115,3 +115,17 @@ fn nothing_is_inherited_from_expired_fields() {
         }
     }
 }
+
+#[test]
+fn a_field_keeps_its_bytes_beside_the_increments_of_one_that_has_expired() {
+    let mut database = Database::new();
+    for value in ["007", "1.50", "1e2"] {
+        database.run("hincrby h f 1");
+        database.run("hpexpire h 2 fields 1 f");
+        database.now = database.now.plus(10);
+        database.run(&format!("hset h f {value}"));
+        assert_eq!(strings(&database.run("hget h f")), [value]);
+        assert!(database.run("hincrby h f 1").starts_with('-'));
+        database.run("del h");
+    }
+}

@@ -110,12 +110,15 @@ impl<'s, 'a> Summed<'s, 'a> {
     fn shown(self, of: CollectionType) -> (u64, Bytes<'static>) {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
-        let mut total = Total::default();
+        let mut total = None;
         for sum in self.sums() {
             position = position.min(Sum::position(sum.key().name));
-            total = total + Sum::total_in(sum.entry().value);
+            total = Some(total.unwrap_or(Total::default()) + Sum::total_in(sum.entry().value));
         }
-        (if of.has_positions() { position } else { 0 }, total.added_to_member(of, base))
+        // Beside the sums of an earlier field, a value such as `007` stays as it was written.
+        let set = || Bytes::copied(base.unwrap_or_default());
+        let value = total.map_or_else(set, |total| total.added_to_member(of, base));
+        (if of.has_positions() { position } else { 0 }, value)
     }
 }
 
