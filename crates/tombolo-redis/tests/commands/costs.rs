@@ -14,8 +14,9 @@ use tombolo_store::visits;
 
 use crate::support::{Database, TABLE, spec_of};
 
-/// Numbers of members of the large keys. Both are beyond the small encodings.
-const SIZES: [usize; 2] = [600, 6_000];
+/// Numbers of members of the large keys. Both are beyond the small encodings, and a copy of the
+/// second is beyond what [`Work::is_about`] allows.
+const SIZES: [usize; 2] = [600, 20_000];
 
 thread_local! {
     static ALLOCATED: Cell<usize> = const { Cell::new(0) };
@@ -78,7 +79,7 @@ pub fn filled(size: usize) -> Database {
     let calls = "call('hset', 'bighash', i, i) call('sadd', 'bigset', i) \
         call('rpush', 'biglist', i) call('zadd', 'bigsorted', i, i) \
         call('zadd', 'bignames', 0, i) call('zincrby', 'bigboard', i, i) \
-        call('geoadd', 'bigmap', i / 100, i / 100, i) \
+        call('geoadd', 'bigmap', math.min(i / 100, 170), math.min(i / 100, 80), i) \
         call('xadd', 'bigstream', i, 'f', i) \
         call('hsetex', 'bigexpired', 'px', 1, 'fields', 1, i, i) \
         call('hsetex', 'bigrenewed', 'px', 1, 'fields', 1, i, i)";
