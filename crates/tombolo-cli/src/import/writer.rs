@@ -13,10 +13,9 @@ use crate::client::{Batch, Reply};
 
 /// Bytes of a transaction from which on it is sent.
 const FULL: usize = 128 << 10;
-/// Words of a transaction from which on it is sent.
+/// Words of a transaction from which on it is sent. A command may have as many: a second one for
+/// the same key would make the node copy what the first has written.
 const MOST_WORDS: usize = 8192;
-/// Words of a command from which on the next members get another one.
-const MOST_WORDS_OF_COMMAND: usize = 1024;
 /// Errors of XADD and XGROUP CREATE in a transaction that is executed for the second time.
 const DONE_BEFORE: [&str; 2] = ["ERR The ID specified in XADD is equal or smaller", "BUSYGROUP"];
 
@@ -115,7 +114,7 @@ impl<'a> Writer<'a> {
             command.push(&key.name);
         }
         words.iter().for_each(|word| command.push(word));
-        let is_full = command.size() >= FULL || command.args().len() >= MOST_WORDS_OF_COMMAND;
+        let is_full = command.size() >= FULL || command.args().len() >= MOST_WORDS;
         if is_full { self.send_members(key, members) } else { Ok(()) }
     }
 
