@@ -81,7 +81,7 @@ pub use atomic::{
 pub use progress::Progress;
 pub use replica::{Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
-pub use store::{BTreeStore, Cursor, Replacement, Store};
+pub use store::{BTreeStore, Cursor, Replacement, Store, Takes};
 pub use sync::{
     Aim, Answered, Checkpoint, ExclusiveWrite, Finished, MemoryUse, Need, Preview, SyncProgress,
     SyncReport,

@@ -13,6 +13,9 @@ pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 /// Bytes that a record which lies by itself takes at least, beside its key and value.
 const OVERHEAD: usize = 48;
 
+/// A function that returns true for the entries to remove.
+pub type Takes<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
+
 /// A change of one key that a sync would make.
 #[derive(Debug)]
 pub struct Replacement<'a> {
@@ -65,18 +68,13 @@ pub trait Store {
     /// Calls `see` for every entry of `key`.
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Removes the entries named in `gone` from `key` and adds `new`, atomically: readers see
-    /// either the old entries or the new ones.
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>);
+    /// Removes the entries of `key` that `takes` chooses and adds `new`, atomically: readers see
+    /// either the old entries or the new ones. `takes` gets each entry once.
+    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>);
 
-    /// Does [`Store::replace`] for all entries of `key`, and passes each of them to `see`.
-    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        let mut gone = Vec::new();
-        self.entries(key, &mut |entry| {
-            gone.push(entry.dot);
-            see(entry);
-        });
-        self.replace(key, &gone, Some(new));
+    /// Does [`Store::exchange`] for the entries named in `gone`.
+    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+        self.exchange(key, &mut |entry| gone.contains(&entry.dot), new);
     }
 
     /// Begins a batch. Until [`Store::commit`], readers see every key unchanged, whatever
@@ -104,7 +102,10 @@ pub trait Store {
 
     /// Returns the bytes that the store would gain by `changes`, which are in the order of a walk.
     /// That is less than 0 if it would shrink. Takes about as long as the changes themselves.
-    fn growth(&self, changes: &[Replacement<'_>]) -> i64 {
+    ///
+    /// `structure` gets the key of each collection that they concern, with the bytes that it would
+    /// gain beside its members. These are not in the result: other changes may save or share them.
+    fn growth(&self, changes: &[Replacement<'_>], _structure: &mut dyn FnMut(&[u8], i64)) -> i64 {
         changes.iter().map(|change| change.growth_as_record(self)).sum()
     }
 
@@ -197,9 +198,9 @@ impl Store for BTreeStore {
         }
     }
 
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
+    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
         let mut entries = self.keys.remove(key).unwrap_or_default();
-        entries.retain(|entry| !gone.contains(&entry.dot));
+        entries.retain(|entry| !takes(entry.as_ref()));
         entries.extend(new.map(|entry| entry.to_entry()));
         if !entries.is_empty() {
             self.keys.insert(key.into(), entries);

@@ -211,7 +211,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let count = writes.count();
         let late = self.expiring_meanwhile(writes, count, began, now);
         let in_time = changes.filter(|(record, change)| {
-            late.is_empty() || member_of(record, *change).is_none_or(|key| !late.contains(key))
+            let is_late = |late: &BTreeSet<_>| {
+                member_of(record, *change).is_some_and(|key| late.contains(key))
+            };
+            !late.as_ref().is_some_and(is_late)
         });
         let last = self.write(now, in_time, count > 1, request);
         for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
@@ -231,7 +234,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         count: usize,
         began: Millis,
         now: Millis,
-    ) -> BTreeSet<&'k [u8]> {
+    ) -> Option<BTreeSet<&'k [u8]>> {
         let others = count as u64 - 1;
         let last = Stamp(self.next_stamp(now).0.saturating_add(others)).millis();
         let expires = |key: &&[u8]| {
@@ -241,7 +244,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             };
             lifetime.is_some_and(|lifetime| began < lifetime.deadline && lifetime.deadline <= last)
         };
-        if last > began { writes.collections().filter(expires).collect() } else { BTreeSet::new() }
+        (last > began).then(|| writes.collections().filter(expires).collect())
     }
 
     /// Returns the stamp that the next write at `now` gets, unless a wrong clock has run ahead.
@@ -330,12 +333,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             outbox.add(&written.op(record, value, carried.take()));
         };
         if is_batch {
-            let mut numbered = changes.clone().enumerate();
-            table.write_batch(now, changes, |number, written| {
-                let found = numbered.find(|(at, _)| *at == number);
-                let (_, (record, change)) = found.expect("the core writes changes in their order");
-                wrote(record, change, written);
-            });
+            table.write_batch(now, changes, wrote);
         } else {
             for (record, change) in changes {
                 table.write(now, record, change).inspect(|written| wrote(record, change, written));

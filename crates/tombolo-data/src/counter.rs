@@ -4,7 +4,10 @@
 
 use crate::encoding::{Bytes, CollectionType, PartKey, Total, as_integer};
 use crate::error::TransactionError;
+use crate::meter::LOOKUP;
+use crate::records::Collection;
 use crate::transaction::Transaction;
+use crate::value::Text;
 use std::time::SystemTime;
 
 type Done<T> = Result<T, TransactionError>;
@@ -23,6 +26,15 @@ pub(crate) fn float_plus(text: Option<&[u8]>, by: f64) -> Done<f64> {
     if sum.is_finite() { Ok(sum) } else { Err(TransactionError::OutOfRange) }
 }
 
+/// The outcome of an increment.
+struct Increased<N> {
+    /// The number that the key must show.
+    sum: N,
+    /// The digits that readers will see. `None` if the table has no counters.
+    digits: Option<Bytes<'static>>,
+    expires: Option<SystemTime>,
+}
+
 impl Transaction<'_> {
     /// Adds to the 64-bit integer under `key`, which is 0 if the key is missing. The expiry stays.
     /// Returns the new number.
@@ -31,8 +43,8 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::NotAnInteger`], [`TransactionError::OutOfRange`], and those of a write.
     pub fn add(&mut self, key: &[u8], by: i64) -> Done<i64> {
-        let (sum, expires) = self.number(key, |text| integer_plus(text, by))?;
-        let digits = self.increase(key, Total::from(by), expires)?;
+        let Increased { sum, digits, expires } =
+            self.increase(key, Total::from(by), |text| integer_plus(text, by))?;
         // A counter with float increments cannot show every integer, so it is set instead.
         if digits.is_none_or(|digits| integer_plus(Some(&digits), 0) != Ok(sum)) {
             self.put(key, sum.to_string().as_bytes(), expires)?;
@@ -47,9 +59,9 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::NotAFloat`], [`TransactionError::OutOfRange`], and those of a write.
     pub fn add_float(&mut self, key: &[u8], by: f64) -> Done<Vec<u8>> {
-        let (sum, expires) = self.number(key, |text| float_plus(text, by))?;
+        let Increased { sum, digits, expires } =
+            self.increase(key, Total::from(by), |text| float_plus(text, by))?;
         // The last digit depends on the order in which floats are added, so readers' digits count.
-        let digits = self.increase(key, Total::from(by), expires)?;
         if let Some(digits) = digits.filter(|digits| float_plus(Some(digits), 0.0).is_ok()) {
             return Ok(digits.to_vec());
         }
@@ -58,41 +70,61 @@ impl Transaction<'_> {
         Ok(digits)
     }
 
-    /// Returns the result of `add` for the string under `key`, and the key's expiry.
-    fn number<N>(
-        &mut self,
-        key: &[u8],
-        add: impl FnOnce(Option<&[u8]>) -> Done<N>,
-    ) -> Done<(N, Option<SystemTime>)> {
-        self.string(key, |text| {
-            Ok((add(text.map(|text| text.bytes()))?, text.and_then(|text| text.expires())))
-        })?
-    }
-
-    /// Stores an increment of the number under `key`, and returns the digits that readers will see.
-    /// Returns `None`, and does nothing, if the table has no counters.
-    fn increase(
+    /// Stores an increment of the number under `key`, if the table has counters. `add` gets the
+    /// digits from before, and may refuse the increment.
+    #[inline]
+    fn increase<N>(
         &mut self,
         key: &[u8],
         by: Total,
-        expires: Option<SystemTime>,
-    ) -> Done<Option<Bytes<'static>>> {
+        add: impl FnOnce(Option<&[u8]>) -> Done<N>,
+    ) -> Done<Increased<N>> {
         if !self.takes_collections() || self.is_reserved(key) {
-            return Ok(None);
+            return self.string(key, |text| {
+                let sum = add(text.map(Text::bytes))?;
+                Ok(Increased { sum, digits: None, expires: text.and_then(Text::expires) })
+            })?;
         }
+        self.charge(LOOKUP, key.len())?;
         let found = self.collection(key);
         let found = found.as_deref();
-        let sums = found.filter(|found| found.of() == Some(CollectionType::Counter));
+        self.earn_for(key, found);
+        let of = found.and_then(Collection::of);
+        let sums = found.filter(|_| of == Some(CollectionType::Counter));
+        let (increment, _) = self.increment(sums, &[], by);
+        let lifetime = found.and_then(Collection::lifetime);
+        let covered = lifetime.and_then(|it| it.expires()).filter(|at| self.start.now < *at);
+        // The lookup borrows the whole transaction.
+        let meter = self.meter.take();
+        let read = self.record(key, |base| {
+            let text = base.and_then(|base| base.value);
+            if text.zip(meter.as_ref()).is_some_and(|(text, meter)| !meter.take(0, text.len())) {
+                return Err(TransactionError::Halted);
+            }
+            let sum = match increment.before {
+                Some(before) => add(Some(&before.added_to(text)))?,
+                None if base.is_none() && of.is_some() => return Err(TransactionError::WrongType),
+                None => add(text)?,
+            };
+            let deadline = base.map_or(sums.and(covered), |base| base.expires);
+            Ok((sum, increment.after.added_to(text), deadline, base.is_some() || sums.is_some()))
+        });
+        self.meter = meter;
+        let (sum, digits, deadline, is_hit) = read?;
+        self.hits += u64::from(is_hit);
+        self.misses += u64::from(!is_hit);
         // Increments must expire with the string that they are added to. The first one must not
         // expire with an earlier collection, even if another island renews that.
-        let deadline = self.stored_expiry(expires);
-        let lifetime = found.and_then(|found| found.lifetime());
-        let covered = lifetime.and_then(|it| it.expires()).filter(|at| self.start.now < *at);
         if covered != deadline || sums.is_none() && lifetime.is_some() {
             self.put_lifetime(key, found, deadline)?;
         }
-        let counter = PartKey::member(CollectionType::Counter, key, &[]);
-        let total = self.add_to_sums(counter, 0, sums, by, None)?;
-        Ok(Some(self.record(key, |base| total.added_to(base.and_then(|base| base.value)))))
+        self.put_increment(
+            PartKey::member(CollectionType::Counter, key, &[]),
+            0,
+            &increment,
+            None,
+        )?;
+        let expires = deadline.map(|at| self.offset().shown(at));
+        Ok(Increased { sum, digits: Some(digits), expires })
     }
 }

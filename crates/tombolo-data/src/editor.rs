@@ -28,6 +28,8 @@ pub(crate) struct Editor<'t, 'a> {
     pub(crate) before: Members,
     /// The records of an earlier collection under the key, if the last read found no members.
     earlier: Option<Arc<dyn Collection>>,
+    /// False if that read found no sums that a write would have to remove.
+    may_have_sums: bool,
     /// True once a member was written since that read.
     has_begun: bool,
     /// The highest position of a member, once it was needed.
@@ -62,6 +64,7 @@ impl<'t, 'a> Editor<'t, 'a> {
             key,
             before,
             earlier: None,
+            may_have_sums: false,
             has_begun: false,
             last_position: None,
             state,
@@ -81,7 +84,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.transaction.charge(LOOKUP, self.key.len())?;
         let found = self.transaction.collection_lagging(self.key, lagging);
         self.transaction.earn_for(self.key, found.as_deref());
-        self.earlier = found.clone().filter(|found| found.of().is_none());
+        self.earlier = found.as_ref().filter(|found| found.of().is_none()).cloned();
+        self.may_have_sums = found.as_ref().is_some_and(|found| found.may_have_sums());
         let members = |string: Option<EntryRef<'_>>| {
             show(string, found, now, offset, |value| members_of(value, of, now, offset))
         };
@@ -93,6 +97,7 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     /// Reads the collection again if it is at least in this state.
+    #[inline]
     fn read_if(&mut self, state: State) -> Done {
         if self.state >= state { self.read(None) } else { Ok(()) }
     }
@@ -187,23 +192,35 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.transaction.delete_part(self.part(name))
     }
 
-    /// Adds to the number that a member holds, and returns its new value. The increment is stored,
-    /// not the result, so that the increments of two islands add up.
-    pub(crate) fn add(&mut self, name: &[u8], by: Total) -> Done<Bytes<'static>> {
+    /// Adds to the number that a member holds. The increment is stored, not the result, so that the
+    /// increments of two islands add up. `check` gets the member from before, and may refuse the
+    /// increment. Returns its result, and the new value.
+    pub(crate) fn add<R>(
+        &mut self,
+        name: &[u8],
+        by: Total,
+        check: impl FnOnce(Option<&Member<'_>>) -> Done<R>,
+    ) -> Done<(R, Bytes<'static>)> {
         self.read_if(State::Written)?;
-        let (known, expires) = self.before.get(name).map(|it| (it.position, it.expires)).unzip();
+        let of = self.before.of();
+        let member = self.before.get(name);
+        let checked = check(member.as_ref())?;
+        let (known, expires) = member.as_ref().map(|it| (it.position, it.expires)).unzip();
+        let found = self.before.found.as_deref().filter(|_| known.is_some());
+        let (increment, base) = self.transaction.increment(found, name, by);
+        let set = member.filter(|_| increment.before.is_none()).map(Member::into_value);
+        let value = increment.after.added_to_member(of, base.or(set).as_deref());
         let position = known.unwrap_or_else(|| self.next_position(name));
         self.begin()?;
         self.remove_remnants(name)?;
         self.state = State::Stale;
-        let of = self.before.of();
         let found = self.before.found.as_deref().filter(|_| known.is_some());
         if let Some(found) = found.filter(|_| of == CollectionType::Hash) {
             self.transaction.keep_lapsed(found, name, expires.flatten())?;
         }
         let sums = PartKey::increments(of, self.key, name);
-        let total = self.transaction.add_to_sums(sums, position, found, by, expires.flatten())?;
-        Ok(total.added_to_member(of, found.and_then(|found| found.base(name)).as_deref()))
+        self.transaction.put_increment(sums, position, &increment, expires.flatten())?;
+        Ok((checked, value))
     }
 
     /// Sets or clears the expiry of a member. Its increments stay increments, so that those of
@@ -225,6 +242,7 @@ impl<'t, 'a> Editor<'t, 'a> {
 
     /// Begins a new collection if the key has no members, so that those which are added do not
     /// expire with an earlier collection.
+    #[inline]
     fn begin(&mut self) -> Done {
         // Write a new lifetime even if the old one has ended: another island may have renewed it.
         let is_first = !std::mem::replace(&mut self.has_begun, true);
@@ -235,9 +253,11 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     /// Removes what is left of a field that has expired, so that the field begins anew.
+    #[inline]
     fn remove_remnants(&mut self, name: &[u8]) -> Done {
         let stored = self.before.found.as_ref().or(self.earlier.as_ref());
-        let Some(found) = stored.filter(|_| self.before.of() == CollectionType::Hash) else {
+        let may_have = self.may_have_sums && self.before.of() == CollectionType::Hash;
+        let Some(found) = stored.filter(|_| may_have) else {
             return Ok(());
         };
         let mut remnants = found.remnants(name, self.transaction.start.now).into_iter();
@@ -245,8 +265,11 @@ impl<'t, 'a> Editor<'t, 'a> {
     }
 
     /// Takes away the increments of a member that this node has seen.
+    #[inline]
     fn reset_sums(&mut self, name: &[u8]) -> Done {
-        let Some(found) = &self.before.found else { return Ok(()) };
+        let Some(found) = self.before.found.as_ref().filter(|_| self.may_have_sums) else {
+            return Ok(());
+        };
         each_sum(&**found, name, |sum| self.transaction.remove_part(sum.key(), sum.entry()))
     }
 }
@@ -284,40 +307,65 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Adds to the sum that this writer keeps for a counter or a member, and returns the total of
-    /// all sums. The names of the sums' records begin with that of `number`, whose member has this
-    /// `position`.
-    pub(crate) fn add_to_sums(
+    /// Works out what adding `by` to this writer's sum makes of the member `name`, or of a counter.
+    /// Also returns what [`Collection::sums`] does.
+    #[inline]
+    pub(crate) fn increment<'c>(
         &mut self,
-        number: PartKey<'_>,
-        position: u64,
-        found: Option<&dyn Collection>,
+        found: Option<&'c dyn Collection>,
+        name: &[u8],
         by: Total,
-        expires: Option<Millis>,
-    ) -> Done<Total> {
+    ) -> (Increment, Option<Bytes<'c>>) {
         let Start { writer, members, .. } = self.start;
-        let mut total = Total::default();
-        let mut own = None;
-        if let Some(found) = found {
-            found.sums(number.name, &mut |stored| {
+        let mut increment = Increment { by, before: None, after: Total::default(), own: None };
+        let base = found.and_then(|found| {
+            found.sums(name, &mut |stored| {
+                let Increment { before, after, own, .. } = &mut increment;
                 let name = stored.key().name;
                 let mut sum = stored.entry().value.and_then(Sum::parse).unwrap_or_default();
                 debug_assert!(sum.total().is_some(), "a sum that was reset is never extended");
+                *before = Some(before.unwrap_or_default() + sum.total().unwrap_or_default());
                 if own.is_none() && Sum::writer(name) == writer {
                     sum = sum.increased(by, self.unique_above(sum.version()), members);
-                    own = Some((Bytes::copied(name), sum));
+                    *own = Some((Bytes::copied(name), sum.to_bytes()));
                 }
-                total = total + sum.total().unwrap_or_default();
-            });
+                *after = *after + sum.total().unwrap_or_default();
+            })
+        });
+        if increment.own.is_none() {
+            increment.after = increment.after + by;
         }
-        if let Some((name, sum)) = own {
-            self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
-            return Ok(total);
+        (increment, base)
+    }
+
+    /// Writes an increment. The names of the sums' records begin with that of `number`, whose
+    /// member has this `position`.
+    #[inline]
+    pub(crate) fn put_increment(
+        &mut self,
+        number: PartKey<'_>,
+        position: u64,
+        increment: &Increment,
+        expires: Option<Millis>,
+    ) -> Done {
+        if let Some((name, sum)) = &increment.own {
+            return self.put_part(PartKey { name, ..number }, sum, expires);
         }
+        let Start { writer, members, .. } = self.start;
         let version = self.unique_above(0);
         let name = Sum::name(number.name, position, writer, version);
-        let sum = Sum::default().increased(by, version, members);
-        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)?;
-        Ok(total + by)
+        let sum = Sum::default().increased(increment.by, version, members);
+        self.put_part(PartKey { name: &name, ..number }, &sum.to_bytes(), expires)
     }
+}
+
+/// An increment that is not written yet.
+pub(crate) struct Increment {
+    by: Total,
+    /// The total of all sums without the increment. `None` if there are none.
+    pub(crate) before: Option<Total>,
+    /// The total with it.
+    pub(crate) after: Total,
+    /// The name and the new value of this writer's sum, if it has one.
+    own: Option<(Bytes<'static>, Bytes<'static>)>,
 }

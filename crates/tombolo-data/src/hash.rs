@@ -59,10 +59,9 @@ impl HashMut<'_, '_> {
 
     /// Does for a field what [`Transaction::add`] does for a key.
     pub fn add(&mut self, field: &[u8], by: i64) -> Done<i64> {
-        let before = self.0.get(field)?;
-        let expires = before.as_ref().and_then(|field| field.expires);
-        let sum = integer_plus(before.map(Member::into_value).as_deref(), by)?;
-        let digits = self.0.add(field, Total::from(by))?;
+        let ((sum, expires), digits) = self.0.add(field, Total::from(by), |before| {
+            Ok((integer_plus(before.map(Member::value), by)?, before.and_then(|it| it.expires)))
+        })?;
         // A field with float increments cannot show every integer, so it is set instead.
         if integer_plus(Some(&digits), 0) != Ok(sum) {
             self.0.insert(field, sum.to_string().as_bytes(), expires)?;
@@ -72,7 +71,7 @@ impl HashMut<'_, '_> {
 
     /// Does for a field what [`Transaction::add_float`] does for a key.
     pub fn add_float(&mut self, field: &[u8], by: f64) -> Done<Vec<u8>> {
-        float_plus(self.0.get(field)?.as_ref().map(Member::value), by)?;
-        Ok(self.0.add(field, Total::from(by))?.to_vec())
+        let check = |before: Option<&Member<'_>>| float_plus(before.map(Member::value), by);
+        Ok(self.0.add(field, Total::from(by), check)?.1.to_vec())
     }
 }

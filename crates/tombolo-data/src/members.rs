@@ -29,6 +29,7 @@ impl fmt::Debug for Members {
 }
 
 impl Members {
+    #[inline]
     pub(crate) fn new(
         of: CollectionType,
         found: Option<Arc<dyn Collection>>,
@@ -46,16 +47,19 @@ impl Members {
     }
 
     /// The type of the collection.
+    #[inline]
     pub fn of(&self) -> CollectionType {
         self.of
     }
 
     /// Number of members, without fields that have expired.
+    #[inline]
     pub fn len(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
     }
 
     /// Number of ranks: the members, and the fields that have expired and are not removed yet.
+    #[inline]
     pub fn ranks(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count())
     }
@@ -76,6 +80,7 @@ impl Members {
     }
 
     /// The member with this name, unless its own expiry has passed.
+    #[inline]
     pub fn get(&self, name: &[u8]) -> Option<Member<'_>> {
         let found = self.found.as_ref().filter(|_| self.charge(LOOKUP, name.len()))?.get(name);
         self.visit(found.filter(|member| self.shows(member))?)
@@ -88,13 +93,14 @@ impl Members {
     }
 
     /// Charges for a stored member, and returns it for a caller. `None` if the meter has halted.
-    #[inline]
+    #[inline(always)]
     fn visit<'m>(&self, member: Member<'m>) -> Option<Member<'m>> {
         let goes_on = self.charge(VISIT, member.name().len() + member.value().len());
         goes_on.then(|| member.with_offset(self.offset))
     }
 
     /// Returns true unless the member's own expiry has passed, which only fields of hashes have.
+    #[inline]
     pub fn shows(&self, member: &Member<'_>) -> bool {
         member.is_visible(self.now)
     }
@@ -139,20 +145,27 @@ impl Members {
     /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
     pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
         let is_sorted = self.of.has_positions() && self.ranks() <= ORDERED;
-        let mut sorted = Vec::new();
-        if is_sorted {
-            sorted.reserve_exact(self.ranks());
-            sorted.extend(self.indexed(0..ORDERED));
-            sorted.sort_unstable_by_key(|member| member.position);
-            // Integers share a position, and so do members that two islands have added.
-            for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
-                equal.sort_by_cached_key(|member| {
-                    (as_integer(member.name()), member.clone().into_name())
-                });
-            }
+        let mut sorted =
+            if is_sorted { self.sorted(ranks.clone()) } else { Vec::new() }.into_iter();
+        let mut others = self.found.as_ref().filter(|_| !is_sorted).map(|found| found.range(ranks));
+        iter::from_fn(move || match &mut others {
+            Some(others) => self.visit(others.next()?),
+            None => sorted.next(),
+        })
+    }
+
+    /// The members with these ranks, in the order of their positions.
+    fn sorted(&self, ranks: Range<usize>) -> Vec<Member<'_>> {
+        let mut sorted = Vec::with_capacity(self.ranks());
+        sorted.extend(self.indexed(0..ORDERED));
+        sorted.sort_unstable_by_key(|member| member.position);
+        // Integers share a position, and so do members that two islands have added.
+        for equal in sorted.chunk_by_mut(|one, other| one.position == other.position) {
+            equal.sort_by_cached_key(|it| (as_integer(it.name()), it.clone().into_name()));
         }
-        let others = (!is_sorted).then(|| self.indexed(ranks.clone()));
-        sorted.into_iter().take(ranks.end).skip(ranks.start).chain(others.into_iter().flatten())
+        sorted.truncate(ranks.end);
+        sorted.drain(..ranks.start.min(sorted.len()));
+        sorted
     }
 
     /// Passes the values of the elements of a list with these ranks to `see`. That is faster than
@@ -166,7 +179,7 @@ impl Members {
         });
     }
 
-    /// The element of a list that has this rank.
+    /// The element of a list, or the record of a stream, that has this rank.
     #[inline]
     pub(crate) fn nth(&self, rank: usize) -> Option<Member<'_>> {
         self.visit(self.found.as_ref()?.nth(rank)?)
@@ -174,14 +187,14 @@ impl Members {
 
     /// The members with these ranks in the store's index.
     fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> + use<'_> {
-        let all = self.found.as_ref().map(|found| found.range(ranks)).into_iter().flatten();
-        all.map_while(|member| self.visit(member))
+        let mut all = self.found.as_ref().map(|found| found.range(ranks));
+        iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
 
     /// For a list or a sorted set, the members of [`Members::range`] from the last to the first.
     pub fn range_back(&self, ranks: Range<usize>) -> impl Iterator<Item = Member<'_>> {
-        let all = self.found.as_ref().map(|found| found.range_back(ranks)).into_iter().flatten();
-        all.map_while(|member| self.visit(member))
+        let mut all = self.found.as_ref().map(|found| found.range_back(ranks));
+        iter::from_fn(move || self.visit(all.as_mut()?.next()?))
     }
 
     /// All members in their order, without fields that have expired.

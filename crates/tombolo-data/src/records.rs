@@ -195,9 +195,14 @@ pub trait Collection: Send + Sync {
     /// Returns true if a member has increments.
     fn has_sums(&self) -> bool;
 
+    /// Returns false if it is known without a search that no member has increments, and that no
+    /// field has [remnants](Collection::remnants).
+    fn may_have_sums(&self) -> bool;
+
     /// Passes each sum of a member to `see`, the oldest first, except those that were reset.
-    /// The sums of a counter belong to the empty name.
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>));
+    /// The sums of a counter belong to the empty name. Returns the [base](Collection::base) of a
+    /// member that has increments.
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>>;
 
     /// The records with which a field that has expired at `now` would return: an increment, or the
     /// value below one, that was written concurrently with the expiry and outlives it.

@@ -88,21 +88,26 @@ impl<T: Reusable> Slots<T> {
     }
 
     /// Removes all entries but the first `len`.
+    #[inline]
     pub(crate) fn truncate(&mut self, len: usize) {
+        if len >= self.len {
+            return;
+        }
         if self.slots.len() > KEPT.max(len) {
             self.slots.truncate(KEPT.max(len));
             self.slots.shrink_to_fit();
         }
-        for (key, value) in self.slots.iter_mut().take(self.len).skip(len) {
+        let end = self.len.min(self.slots.len());
+        for (key, value) in &mut self.slots[len..end] {
             key.reset();
             value.reset();
         }
-        self.len = self.len.min(len);
+        self.len = len;
         if self.len > FEW {
             self.index.retain(|(_, at)| *at < len);
         } else if self.index.capacity() > 2 * KEPT {
             self.index = HashTable::new();
-        } else {
+        } else if !self.index.is_empty() {
             self.index.clear();
         }
     }

@@ -52,7 +52,7 @@ impl SortedSetMut<'_, '_> {
         if sum.is_infinite() {
             return self.insert(member, sum).map(|_| sum);
         }
-        let score = self.0.add(member, Total::from(by))?;
+        let ((), score) = self.0.add(member, Total::from(by), |_| Ok(()))?;
         Ok((*score).try_into().map_or(sum, f64::from_be_bytes))
     }
 

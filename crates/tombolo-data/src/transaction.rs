@@ -10,9 +10,11 @@ use crate::records::{Collection, Records};
 use crate::rules::Rules;
 use crate::time::ClockOffset;
 use crate::writes::{Kind, Writes};
-use std::{collections::BTreeSet, fmt, mem, sync::Arc, time::SystemTime};
+use hashbrown::HashTable;
+use hashbrown::hash_table::Entry::Vacant;
+use std::{fmt, mem, sync::Arc, time::SystemTime};
 use tombolo_core::{Entry, EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
 #[derive(Clone, Copy, Debug)]
@@ -111,7 +113,7 @@ pub struct Transaction<'a> {
     /// The stored collection that was found last. Most commands ask for theirs more than once.
     latest: Option<Arc<dyn Collection>>,
     /// Hashes of the keys for which the meter has earned.
-    earned_for: BTreeSet<u64>,
+    earned_for: HashTable<u64>,
     /// Number of keys that were looked up, or more.
     lookups: usize,
     /// Number of times that a value was asked for and found.
@@ -182,7 +184,7 @@ impl<'a> Transaction<'a> {
             writes,
             meter: None,
             latest: None,
-            earned_for: BTreeSet::new(),
+            earned_for: HashTable::new(),
             lookups: 0,
             hits: 0,
             misses: 0,
@@ -240,9 +242,10 @@ impl<'a> Transaction<'a> {
 
     /// Raises the allowance for the items and bytes under `key`, unless that was done before.
     pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
-        if let Some(meter) = self.meter.as_ref().filter(|meter| meter.is_proportional())
-            && self.earned_for.insert(xxh3_64(key))
-        {
+        let Some(meter) = self.meter.as_ref().filter(|it| it.is_proportional()) else { return };
+        let hash = xxh3_64_with_seed(key, self.start.writer.0);
+        if let Vacant(place) = self.earned_for.entry(hash, |known| *known == hash, |known| *known) {
+            place.insert(hash);
             let (items, bytes) = size();
             meter.earn(items, bytes);
         }

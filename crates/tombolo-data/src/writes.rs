@@ -49,6 +49,7 @@ impl Reusable for Write {
 
 impl Write {
     /// The change to make to `record`. A new value belongs to `owner`.
+    #[inline]
     pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
         let Write { ref value, expires, .. } = *self;
         match self.kind {
@@ -81,6 +82,7 @@ impl Write {
         Some(EntryRef { dot, stamp, mark, expires: self.expires, value: Some(&self.value) })
     }
 
+    #[inline]
     fn size(&self, record: &[u8]) -> usize {
         // Deletes are free, so that a full node can always be emptied.
         let own =
@@ -208,6 +210,7 @@ impl Writes {
 
     /// The writes. Once the transaction has ended, they are in the order in which they were made,
     /// so that they get their stamps as if each had been committed alone.
+    #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&[u8], &Write)> + Clone {
         (0..self.records.len())
             .map(|place| self.records.get(*self.order.get(place).unwrap_or(&place)))
@@ -247,11 +250,13 @@ impl Writes {
     }
 
     /// The keys of the collections that were written to.
+    #[inline]
     pub(crate) fn collections(&self) -> impl Iterator<Item = &[u8]> {
         self.touched.iter().map(|(key, _)| key)
     }
 
     /// The keys of the collections that have lost a member.
+    #[inline]
     pub(crate) fn shrunk(&self) -> impl Iterator<Item = &[u8]> {
         self.touched.iter().filter(|(_, touched)| touched.has_shrunk).map(|(key, _)| key)
     }
@@ -419,6 +424,7 @@ impl Writes {
     }
 
     /// Returns true if the copy of the collection under `key` lacks writes.
+    #[inline]
     pub(crate) fn lags(&self, key: &[u8]) -> bool {
         self.touched.find(key).is_some_and(|at| !self.touched.get(at).1.pending.is_empty())
     }

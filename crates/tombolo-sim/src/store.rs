@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
+use tombolo_core::{Replacement, Takes};
 use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -56,21 +57,18 @@ impl Store for SimStore {
         self.shipped.entries(key, see);
     }
 
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
-        self.shipped.replace(key, gone, new);
-        self.reference.replace(key, gone, new);
-        self.changes += 1;
-    }
-
-    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
+    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
         let mut expected = Vec::new();
-        self.reference.overwrite(key, new, &mut |entry| expected.push(entry.to_entry()));
-        self.shipped.overwrite(key, new, &mut |entry| {
+        self.reference.entries(key, &mut |entry| expected.push(entry.to_entry()));
+        let mut gone = Vec::new();
+        let mut checked = |entry: EntryRef<'_>| {
             let at = expected.iter().position(|it| it.as_ref() == entry);
             expected.swap_remove(at.expect("the store passes each entry that it had once"));
-            see(entry);
-        });
-        assert!(expected.is_empty(), "the store passes all entries that it overwrites");
+            takes(entry).then(|| gone.push(entry.dot)).is_some()
+        };
+        self.shipped.exchange(key, &mut checked, new);
+        assert!(expected.is_empty(), "the store passes all entries of the key");
+        self.reference.replace(key, &gone, new);
         self.changes += 1;
     }
 
@@ -90,8 +88,8 @@ impl Store for SimStore {
         }
     }
 
-    fn growth(&self, changes: &[tombolo_core::Replacement<'_>]) -> i64 {
-        self.shipped.growth(changes)
+    fn growth(&self, changes: &[Replacement<'_>], structure: &mut dyn FnMut(&[u8], i64)) -> i64 {
+        self.shipped.growth(changes, structure)
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {

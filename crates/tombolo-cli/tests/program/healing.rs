@@ -219,6 +219,26 @@ fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room(
 }
 
 #[test]
+fn a_full_node_takes_hashes_whose_fields_were_all_replaced() {
+    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    // Each is one page. Its old and its new fields together would be a tree.
+    let hash =
+        |name| (0..3).map(|at| format!(" {name}{at} {}", "x".repeat(500))).collect::<String>();
+    each(&nodes[0], 0..8_000, &format!("HSET hash#{}", hash("old")));
+    each(&nodes[0], 0..62 * PERCENT, "SET string# $");
+    wait_until_equal(&nodes);
+    split(&nodes);
+    for some in (0..8_000).step_by(1_000).map(|first| first..first + 1_000) {
+        each(&nodes[0], some.clone(), "DEL hash#");
+        each(&nodes[0], some, &format!("HSET hash#{}", hash("new")));
+    }
+    heal(&nodes);
+    wait_until_whole(&nodes);
+    wait_until_equal(&nodes);
+    assert_within_bound(&nodes);
+}
+
+#[test]
 fn eviction_finds_the_few_keys_that_expire() {
     let flags = ["--max-memory", &LIMIT.to_string(), "--maxmemory-policy", "volatile-lru"];
     let node = Node::start("one", &flags);

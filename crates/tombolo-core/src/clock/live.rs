@@ -1,7 +1,7 @@
 //! The live dots of one origin.
 
-use alloc::borrow::Cow;
 use alloc::vec::Vec;
+use core::iter;
 use roaring::RoaringTreemap;
 
 /// A set of sequence numbers of one origin, compressed.
@@ -10,59 +10,94 @@ pub type DotSet = RoaringTreemap;
 /// Number of removals that are applied to the set together.
 const GATHERED: usize = 64;
 
+/// Number of the latest sequence numbers that are kept as plain bits.
+const RECENT: u64 = 4_096;
+
 /// The sequence numbers of an origin's live dots, tombstones included.
 ///
-/// Every overwrite removes a number at a random place, which in a large table is a cache miss. So
+/// The writes to a busy key or a short queue are gone again before they leave the recent ones. Any
+/// other overwrite removes a number at a random place, which in a large table is a cache miss. So
 /// removals are gathered and applied in one loop, in which the processor overlaps their misses.
 #[derive(Default, Debug)]
 pub(super) struct LiveDots {
+    /// The numbers below `first`.
     set: DotSet,
     /// Numbers that were removed, and may still be in `set`.
     removed: Vec<u64>,
-    /// Upper bound of the numbers. Most arriving dots are higher, which saves a lookup in `set`.
-    highest: u64,
+    first: u64,
+    /// A bit for each number from `first` on.
+    recent: Vec<u64>,
 }
 
 impl LiveDots {
+    #[inline]
     pub(super) fn insert(&mut self, seq: u64) {
-        self.set.insert(seq);
-        if seq <= self.highest {
+        match self.recent_word(seq) {
+            Some(at) => self.recent[at] |= bit(seq),
+            None => self.insert_apart(seq),
+        }
+    }
+
+    fn insert_apart(&mut self, seq: u64) {
+        if seq < self.first {
+            self.set.insert(seq);
             // A repair removes a dot and adds it again. Cancel that removal, or it would delete the
             // new dot later.
-            self.removed.retain(|removed| *removed != seq);
+            return self.removed.retain(|removed| *removed != seq);
         }
-        self.highest = self.highest.max(seq);
+        if seq - self.first >= RECENT {
+            let older = numbers(self.first, &self.recent);
+            self.set.append(older).expect("the recent numbers are the highest");
+            self.recent.clear();
+            self.first = seq / 64 * 64;
+        }
+        self.recent.resize(((seq - self.first) / 64) as usize, 0);
+        self.recent.push(bit(seq));
     }
 
+    /// Returns the index of the word of `recent` that has the bit of `seq`.
+    #[inline]
+    fn recent_word(&self, seq: u64) -> Option<usize> {
+        let at = seq.checked_sub(self.first)? / 64;
+        (at < self.recent.len() as u64).then_some(at as usize)
+    }
+
+    #[inline]
     pub(super) fn remove(&mut self, seq: u64) {
-        // A higher number is not in the set, and `insert` would not cancel its removal.
-        if seq <= self.highest {
+        if let Some(at) = self.recent_word(seq) {
+            self.recent[at] &= !bit(seq);
+        } else if seq < self.first {
             self.removed.push(seq);
-        }
-        debug_assert!(self.removed.len() <= GATHERED);
-        if self.removed.len() == GATHERED {
-            self.apply_removals();
+            if self.removed.len() == GATHERED {
+                self.apply_removals();
+            }
         }
     }
 
+    #[inline]
     pub(super) fn contains(&self, seq: u64) -> bool {
-        seq <= self.highest && self.set.contains(seq) && !self.removed.contains(&seq)
+        match self.recent_word(seq) {
+            Some(at) => self.recent[at] & bit(seq) != 0,
+            None => seq < self.first && self.set.contains(seq) && !self.removed.contains(&seq),
+        }
     }
 
     pub(super) fn len(&self) -> u64 {
-        self.set.difference_len(&self.removed.iter().collect())
+        let recent: u32 = self.recent.iter().map(|word| word.count_ones()).sum();
+        self.set.difference_len(&self.removed.iter().collect()) + u64::from(recent)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns the numbers as a set. This copies the set while removals are gathered.
-    pub(super) fn to_set(&self) -> Cow<'_, DotSet> {
-        let mut set = Cow::Borrowed(&self.set);
+    /// Returns a copy of the numbers.
+    pub(super) fn to_set(&self) -> DotSet {
+        let mut set = self.set.clone();
         for seq in &self.removed {
-            set.to_mut().remove(*seq);
+            set.remove(*seq);
         }
+        set.extend(numbers(self.first, &self.recent));
         set
     }
 
@@ -70,9 +105,12 @@ impl LiveDots {
     pub(super) fn above(&self, seq: u64) -> DotSet {
         // Usually there are none. The set may be large, so check that before copying it.
         if self.set.max().is_none_or(|max| max <= seq) {
-            return DotSet::new();
+            let passed = (seq.saturating_sub(self.first) / 64).min(self.recent.len() as u64);
+            let rest =
+                numbers(self.first.saturating_add(64 * passed), &self.recent[passed as usize..]);
+            return rest.filter(|recent| *recent > seq).collect();
         }
-        let mut above = self.to_set().into_owned();
+        let mut above = self.to_set();
         above.remove_range(0..=seq);
         above
     }
@@ -81,6 +119,9 @@ impl LiveDots {
     pub(super) fn shrink(&mut self) {
         self.apply_removals();
         self.removed = Vec::new();
+        self.recent
+            .truncate(self.recent.iter().rposition(|word| *word != 0).map_or(0, |at| at + 1));
+        self.recent.shrink_to_fit();
         if self.set.is_empty() {
             // A set that was emptied would keep its memory.
             self.set = DotSet::new();
@@ -94,6 +135,20 @@ impl LiveDots {
     }
 }
 
+#[inline]
+fn bit(seq: u64) -> u64 {
+    1 << (seq % 64)
+}
+
+/// Returns the numbers that have a bit in `words`, which begin at the number `first`.
+fn numbers(first: u64, words: &[u64]) -> impl Iterator<Item = u64> {
+    words.iter().zip(0..).flat_map(move |(word, at)| {
+        let rests = iter::successors(Some(*word), |rest| Some(rest & rest.wrapping_sub(1)));
+        let bits = rests.take_while(|rest| *rest != 0).map(u64::trailing_zeros);
+        bits.map(move |bit| first + 64 * at + u64::from(bit))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -101,13 +156,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gathered_removals_are_never_visible(
+        fn recent_numbers_and_gathered_removals_read_as_a_set(
             changes in prop::collection::vec((any::<bool>(), 1..400u64), 0..1_200),
+            gap in prop::sample::select(&[1, 30, u64::MAX / 399][..]),
             shrinks_at in 0..1_200usize,
         ) {
             let mut live = LiveDots::default();
             let mut plain = DotSet::new();
             for (step, (removes, seq)) in changes.into_iter().enumerate() {
+                // Later steps reach higher numbers.
+                let seq = seq.min(step as u64) * gap;
                 if removes {
                     plain.remove(seq);
                     live.remove(seq);
@@ -122,9 +180,11 @@ mod tests {
                 prop_assert_eq!(live.len(), plain.len());
                 prop_assert!(live.removed.len() < GATHERED);
             }
-            prop_assert_eq!(&*live.to_set(), &plain);
-            plain.remove_range(0..=200);
-            prop_assert_eq!(live.above(200), plain);
+            prop_assert_eq!(&live.to_set(), &plain);
+            for seq in [200, 390, 399].map(|seq| seq * gap) {
+                plain.remove_range(0..=seq);
+                prop_assert_eq!(&live.above(seq), &plain);
+            }
         }
     }
 }

@@ -4,7 +4,6 @@
 use crate::clock::live::LiveDots;
 use crate::clock::{Dot, DotSet, VersionVector};
 use crate::id::{Incarnation, mix};
-use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
@@ -68,6 +67,7 @@ pub fn digest_part(origin: Incarnation) -> usize {
 
 impl Origins {
     /// The sequence number up to which the dots of `origin` were taken in without a gap.
+    #[inline]
     pub fn seen(&self, origin: Incarnation) -> u64 {
         match self.known(origin) {
             Some(known) => known.seen,
@@ -75,6 +75,7 @@ impl Origins {
         }
     }
 
+    #[inline]
     fn known(&self, origin: Incarnation) -> Option<&Known> {
         let at = self.place(origin).ok()?;
         self.known.get(at).map(|(_, known)| known)
@@ -82,6 +83,7 @@ impl Origins {
 
     /// Position of `origin` in the sorted list of origins that are not settled, or the position
     /// where it would be inserted.
+    #[inline]
     fn place(&self, origin: Incarnation) -> Result<usize, usize> {
         self.known.binary_search_by_key(&origin, |(known, _)| *known)
     }
@@ -116,6 +118,7 @@ impl Origins {
 
     /// Returns true if an event with this `dot` must be refused: the dot is covered, live, or was
     /// removed ahead.
+    #[inline]
     pub fn refuses(&self, dot: Dot) -> bool {
         match self.known(dot.origin) {
             Some(known) => {
@@ -128,14 +131,19 @@ impl Origins {
     }
 
     /// Returns the mutable state of `origin`, which is no longer settled afterwards.
+    #[inline]
     fn unsettle(&mut self, origin: Incarnation) -> &mut Known {
-        let at = self.place(origin).unwrap_or_else(|at| {
-            // The entry moves, because an origin is in one of the two maps only.
-            let seen = self.settled.remove(&origin).unwrap_or(0);
-            self.known.insert(at, (origin, Known { seen, ..Known::default() }));
-            at
-        });
+        let at = self.place(origin).unwrap_or_else(|at| self.add_at(at, origin));
         &mut self.known[at].1
+    }
+
+    /// Makes `origin` the one with the position `at` among those that are not settled.
+    #[cold]
+    fn add_at(&mut self, at: usize, origin: Incarnation) -> usize {
+        // The entry moves, because an origin is in one of the two maps only.
+        let seen = self.settled.remove(&origin).unwrap_or(0);
+        self.known.insert(at, (origin, Known { seen, ..Known::default() }));
+        at
     }
 
     /// Stores those origins compactly that are not in `present` and have no live or removed-ahead
@@ -174,6 +182,7 @@ impl Origins {
     }
 
     /// Adds the live `dot`. Its value adds `print` to the fingerprint; a tombstone has none.
+    #[inline]
     pub fn insert(&mut self, dot: Dot, print: Option<u64>) {
         let known = self.unsettle(dot.origin);
         known.live.insert(dot.seq);
@@ -189,6 +198,7 @@ impl Origins {
     }
 
     /// Removes the live `dot`: a value whose share of the fingerprint is `print`, or a tombstone.
+    #[inline]
     pub fn remove(&mut self, dot: Dot, print: Option<u64>) {
         let known = self.unsettle(dot.origin);
         known.live.remove(dot.seq);
@@ -224,6 +234,7 @@ impl Origins {
 
     /// Advances `seen` for `origin`. Removed-ahead dots that are now covered are forgotten, because
     /// a covered dot that is not live is dead anyway.
+    #[inline]
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
         if seq <= self.seen(origin) {
@@ -238,8 +249,8 @@ impl Origins {
         }
     }
 
-    /// The live dots of `origin`. This may copy the set, so use it once for a sync, not for an op.
-    pub fn live(&self, origin: Incarnation) -> Option<Cow<'_, DotSet>> {
+    /// The live dots of `origin`. This copies the set, so use it once for a sync, not for an op.
+    pub fn live(&self, origin: Incarnation) -> Option<DotSet> {
         self.known(origin).map(|known| known.live.to_set())
     }
 
@@ -259,6 +270,7 @@ impl Origins {
     }
 
     /// Returns true if `dot` is live.
+    #[inline]
     pub fn is_live(&self, dot: Dot) -> bool {
         self.known(dot.origin).is_some_and(|known| known.live.contains(dot.seq))
     }

@@ -108,6 +108,7 @@ impl Delta {
         self.discarded.drain(..)
     }
 
+    #[inline]
     pub(super) fn clear(&mut self) {
         self.removed.clear();
         self.events.clear();
@@ -120,6 +121,7 @@ impl Delta {
         }
     }
 
+    #[inline]
     pub(super) fn remove(&mut self, event: Removed) {
         self.removed.push(event.dot);
         self.events.push(event);

@@ -371,8 +371,10 @@ impl<S: Store> Replica<S> {
         let mut lost: Vec<Entry> = Vec::new();
         // The sibling that stays, if the outcome only deletes the others.
         let mut left: Option<Entry> = None;
+        // If no entry can beat the event, and none is recorded, the key is looked up once.
+        let is_plain = !self.remembers_deletes() && !self.delta.is_recording();
         let Replica { store, delta, precedence, .. } = self;
-        store.entries(key, &mut |entry| {
+        let mut takes = |entry: EntryRef<'_>| {
             let replaced = replaces.contains(&entry.dot);
             let loses = put.is_some_and(|event| precedence.beats(&event, &entry));
             if replaced || loses {
@@ -382,7 +384,7 @@ impl<S: Store> Replica<S> {
                 if !replaced || by_outcome {
                     lost.push(entry.to_entry());
                 }
-                return;
+                return true;
             }
             kept += usize::from(entry.value.is_some());
             if by_outcome && entry.value.is_some() {
@@ -391,7 +393,12 @@ impl<S: Store> Replica<S> {
             if put.is_some_and(|event| precedence.beats(&entry, &event)) {
                 beaten_by = Some(entry.to_entry());
             }
-        });
+            false
+        };
+        match is_plain && (put.is_some() || !replaces.is_empty()) {
+            true => store.exchange(key, &mut takes, put),
+            false => store.entries(key, &mut |entry| _ = takes(entry)),
+        }
         // Remember replaced dots that have not arrived yet, to refuse them when they do (rule 3).
         for dot in replaces.iter().filter(|dot| !delta.removes(**dot)) {
             self.origins.remember_removed(*dot);
@@ -406,7 +413,11 @@ impl<S: Store> Replica<S> {
             let winner = new.filter(|event| event.value.is_some());
             self.delta.discard(winner.or(left.as_ref().map(Entry::as_ref)), lost, by_outcome);
         }
-        self.substitute(key, kept, put.filter(|_| beaten_by.is_none()));
+        if !is_plain {
+            self.substitute(key, kept, put.filter(|_| beaten_by.is_none()));
+        } else if put.is_some() || !self.delta.removed().is_empty() {
+            self.count(key, kept, put);
+        }
     }
 
     /// Removes the dots of the delta from `key` and adds `new`, in the store and in all derived

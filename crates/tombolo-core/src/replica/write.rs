@@ -57,24 +57,57 @@ impl<S: Store> Replica<S> {
     ) -> Option<EntryRef<'c>> {
         self.time = now;
         self.delta.clear();
+        // Unless an entry may outlast the write or is recorded, the key is looked up once.
+        let is_plain = !self.owners.are_watched() && !self.delta.is_recording();
         let event = match change {
-            // No entry decides such a write, and none outlasts it. So the key is looked up once.
-            Change::Put { value, expires, owner }
-                if !self.owners.are_watched() && !self.delta.is_recording() =>
-            {
+            Change::Put { value, expires, owner } if is_plain => {
                 let mark = Mark { owner, ..Mark::default() };
                 let event = self.new_event(now, Some(value), expires, mark);
-                let Replica { store, delta, .. } = self;
-                store.overwrite(key, event, &mut |entry| delta.remove(Removed::of(key, &entry)));
+                self.take(key, |_| true, Some(event));
                 self.count(key, 0, Some(event));
                 event
             }
+            Change::Delete if is_plain && !self.remembers_deletes() => self.delete(now, key)?,
             _ => self.write_over_entries(now, key, change)?,
         };
         // `seen` advances last, because a dot that is covered and not live counts as dead.
         self.origins.advance(self.me, event.dot.seq);
         debug_assert_eq!(self.last_written(), event.dot.seq, "own dots have no gap");
         Some(event)
+    }
+
+    /// Moves the entries of `key` that `takes` chooses from the store to the delta, and adds `new`.
+    #[inline]
+    fn take(
+        &mut self,
+        key: &[u8],
+        mut takes: impl FnMut(&EntryRef<'_>) -> bool,
+        new: Option<EntryRef<'_>>,
+    ) {
+        let Replica { store, delta, .. } = self;
+        let mut takes = |entry: EntryRef<'_>| {
+            takes(&entry).then(|| delta.remove(Removed::of(key, &entry))).is_some()
+        };
+        store.exchange(key, &mut takes, new);
+    }
+
+    /// Deletes `key` without a tombstone, if it has a visible value.
+    fn delete(&mut self, now: Millis, key: &[u8]) -> Option<EntryRef<'static>> {
+        let mut newest = None;
+        let mut has_expired = false;
+        let is_visible = |entry: &EntryRef<'_>| {
+            let is_visible = entry.is_visible(now);
+            newest = newest.max(is_visible.then(|| entry.original()));
+            has_expired |= !is_visible;
+            is_visible
+        };
+        self.take(key, is_visible, None);
+        let mark = Mark { original: Some(newest?), ..Mark::default() };
+        if has_expired {
+            self.take(key, |_| true, None);
+        }
+        self.count(key, 0, None);
+        Some(self.new_event(now, None, None, mark))
     }
 
     /// Makes a write that depends on the entries of `key`.
@@ -181,6 +214,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Creates the next event of this process, with `mark` in the current epoch.
+    #[inline]
     fn new_event<'v>(
         &mut self,
         now: Millis,

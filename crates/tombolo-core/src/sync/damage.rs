@@ -47,7 +47,7 @@ impl Damage {
             // While one side has seen more, different checksums do not indicate damage.
             let same_reach =
                 seen.reach(theirs.origin) == reach && asked.reach(theirs.origin) == reach;
-            same_reach && origins.live(theirs.origin).as_deref() == Some(&theirs.live)
+            same_reach && origins.live(theirs.origin).as_ref() == Some(&theirs.live)
         };
         let found: BTreeSet<Incarnation> =
             live.iter().filter(has_same_dots).map(|theirs| theirs.origin).collect();

@@ -113,7 +113,7 @@ impl Removals {
             let Some(mine) = origins.live(theirs.origin) else {
                 continue;
             };
-            let mut gone: DotSet = &*mine - &theirs.live;
+            let mut gone: DotSet = mine - &theirs.live;
             // The responder has not seen dots above its `seen`, so those dots are not dead.
             gone.remove_range(seen.reach(theirs.origin).saturating_add(1)..);
             if !gone.is_empty() {

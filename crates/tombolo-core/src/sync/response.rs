@@ -228,6 +228,8 @@ impl Response {
                 todo.push(key.into());
             }
         });
+        // They are taken from the end. In their own order, members fill the asker's pages.
+        todo.reverse();
     }
 
     /// A chunk with the current content of the next keys. `None` if the asker lacks none of their
@@ -398,7 +400,7 @@ fn live_sets<S: Store>(
 /// The live dots of `origin`, without values that expired here. An asker that still holds such a
 /// value must remove it, because a newer event that is also gone may have replaced it.
 fn live_but_expired<S: Store>(replica: &Replica<S>, origin: Incarnation) -> DotSet {
-    let mut live = replica.origins().live(origin).unwrap_or_default().into_owned();
+    let mut live = replica.origins().live(origin).unwrap_or_default();
     if let Some(expired) = replica.tombstones().expired_of(origin) {
         live -= expired;
     }

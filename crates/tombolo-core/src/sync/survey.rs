@@ -11,8 +11,10 @@ use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey};
 use crate::replica::Replica;
 use crate::store::{Replacement, Store};
+use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Bytes that a record takes at most beside its key and value, with its share of its collection.
 const MOST_OVERHEAD: u64 = 512;
@@ -76,7 +78,9 @@ impl Growth {
             return true;
         }
         let before = self.bytes.max(0) as u64;
-        let of_chunk = growth(replica, &chunk.keys, seen);
+        let mut structure = 0;
+        let of_chunk =
+            growth(replica, &chunk.keys, seen, &mut |_, bytes| structure += bytes) + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
         if is_admitted {
@@ -103,6 +107,10 @@ pub struct Need {
 #[derive(Default)]
 pub(super) struct Survey {
     bytes: i64,
+    /// Further bytes for the structure of collections, by a hash of their keys. Each chunk is
+    /// measured as if it were the only one, so only the first of a collection counts. None does if
+    /// the collection has dead members, whose room the new ones may take.
+    structures: BTreeMap<u64, i64>,
     /// The events of the keys that the response has new entries for. They must stay until these
     /// arrive.
     spared: Dots,
@@ -146,7 +154,11 @@ impl Survey {
         keys: &[ChunkKey],
         seen: &VersionVector,
     ) {
-        self.bytes += growth(replica, keys, seen);
+        self.bytes += growth(replica, keys, seen, &mut |key, bytes| {
+            if bytes > 0 {
+                self.structures.entry(xxh3_64(key)).or_insert(bytes);
+            }
+        });
         for found in keys {
             replica.store().entries(&found.key, &mut |entry| {
                 self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
@@ -187,7 +199,9 @@ impl Survey {
                 let Dead { key, dot, .. }: &Dead = dead;
                 Replacement { key, gone: vec![*dot], new: Vec::new() }
             };
-            self.bytes += content.replica().store().growth(&found.map(removal).collect::<Vec<_>>());
+            let removals: Vec<_> = found.map(removal).collect();
+            let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
+            self.bytes += content.replica().store().growth(&removals, saved);
             return true;
         }
         for dead in found {
@@ -206,17 +220,22 @@ impl Survey {
 
     pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
         Need {
-            bytes: self.bytes.max(0) as u64,
+            bytes: (self.bytes + self.structures.values().sum::<i64>()).max(0) as u64,
             has_own_records: replica.origins().has_live_above(|origin| seen.reach(origin)),
             has_merged: self.has_merged,
         }
     }
 }
 
-/// Returns the bytes that a table gains by `keys` of a responder that has `seen`.
-fn growth<S: Store>(replica: &Replica<S>, keys: &[ChunkKey], seen: &VersionVector) -> i64 {
+/// Does [`Store::growth`] for `keys` of a responder that has `seen`.
+fn growth<S: Store>(
+    replica: &Replica<S>,
+    keys: &[ChunkKey],
+    seen: &VersionVector,
+    structure: &mut dyn FnMut(&[u8], i64),
+) -> i64 {
     let changes: Vec<_> = keys.iter().filter_map(|found| change_by(replica, found, seen)).collect();
-    replica.store().growth(&changes)
+    replica.store().growth(&changes, structure)
 }
 
 /// Returns the change of a key, if it gains an entry. Concurrent values stay side by side until the

@@ -153,8 +153,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Writes several keys (rule 2), each as [`Table::write`] does, and shows them to readers at
-    /// once. Calls `wrote` for each change that was a write, with its number among the changes. The
-    /// dots of the writes follow each other.
+    /// once. Calls `wrote` for each change that was a write, with its key. The dots of the writes
+    /// follow each other.
     ///
     /// The ops of a batch must be sent to every attached peer together: [`Table::take_in_batch`]
     /// receives them.
@@ -162,14 +162,14 @@ impl<S: Store> Table<S> {
         &mut self,
         now: Millis,
         changes: impl IntoIterator<Item = (&'c [u8], Change<'c>)>,
-        mut wrote: impl FnMut(usize, &Written<'_>),
+        mut wrote: impl FnMut(&'c [u8], Change<'c>, &Written<'_>),
     ) {
         self.content.replica_mut().begin();
-        for (number, (key, change)) in changes.into_iter().enumerate() {
+        for (key, change) in changes {
             // A delete of a missing key is not a write and gets no dot, so the dots of the batch
             // stay consecutive.
             if let Some(written) = self.content.write(now, key, change) {
-                wrote(number, &written);
+                wrote(key, change, &written);
             }
         }
         self.content.replica_mut().commit();

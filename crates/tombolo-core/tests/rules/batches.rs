@@ -30,8 +30,7 @@ fn put(value: &[u8]) -> Change<'_> {
 
 fn batch(table: &mut Table<BTreeStore>, changes: &[(&[u8], Change<'_>)]) -> Vec<Op> {
     let mut ops = Vec::new();
-    table.write_batch(NOW, changes.iter().copied(), |number, written| {
-        let (key, change) = changes[number];
+    table.write_batch(NOW, changes.iter().copied(), |key, change, written| {
         let value = change.value();
         let dot = written.dot;
         let stamp = written.stamp;

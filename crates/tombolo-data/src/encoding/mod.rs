@@ -229,6 +229,7 @@ impl<'a> PartKey<'a> {
     }
 
     /// Replaces the content of `bytes` by the key of the record.
+    #[inline]
     pub fn encode(self, bytes: &mut Vec<u8>) {
         let PartKey { role, key, name } = self;
         bytes.clear();

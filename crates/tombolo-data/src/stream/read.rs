@@ -148,7 +148,7 @@ impl Stream {
 
     /// The entry with the highest id.
     pub fn last(&self) -> Option<StreamEntry<'_>> {
-        entry(self.records.range_back(0..self.records.ranks()).next()?)
+        entry(self.records.nth(self.records.ranks().checked_sub(1)?)?)
     }
 
     /// The entries with these ids, from the lowest to the highest.

@@ -161,6 +161,7 @@ impl Reply {
     }
 
     /// A string of any bytes.
+    #[inline]
     pub fn bulk(&mut self, value: &[u8]) {
         if self.has_room() {
             self.header(b'$', value.len());
@@ -360,6 +361,7 @@ impl Reply {
     }
 
     /// Returns false, and records the overflow, if the reply is over its limit.
+    #[inline]
     fn has_room(&mut self) -> bool {
         // The flag is sticky, so that nothing more is written after the first omission.
         self.overflowed |= self.bytes.len() > self.most;

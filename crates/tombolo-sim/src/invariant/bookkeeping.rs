@@ -56,7 +56,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         return Some(format!("fingerprint {:x}, but {total:x}", table.fingerprint()));
     }
     for origin in table.origins().iter() {
-        let known = table.origins().live(origin).unwrap_or_default().into_owned();
+        let known = table.origins().live(origin).unwrap_or_default();
         // Remove each known origin, so that only the dots of unknown origins remain.
         let walked = live.remove(&origin).unwrap_or_default();
         if known != walked {

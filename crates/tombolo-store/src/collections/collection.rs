@@ -319,8 +319,12 @@ impl data::Collection for Collection {
         self.members().is_some_and(Members::has_sums)
     }
 
-    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) {
-        self.members().into_iter().for_each(|members| members.sums(name, see));
+    fn may_have_sums(&self) -> bool {
+        self.lacks_hash || self.members().is_some_and(Members::may_have_sums)
+    }
+
+    fn sums<'c>(&'c self, name: &[u8], see: &mut dyn FnMut(&Part<'c>)) -> Option<Bytes<'c>> {
+        self.members()?.sums(name, see)
     }
 
     fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
@@ -373,7 +377,7 @@ impl data::Collection for Collection {
         let Collection { record, form, .. } = Arc::unwrap_or_clone(self);
         let mut large = match form {
             Form::Large(large) => large,
-            _ => match small::replaced(Some(&record), part, &mut Gone::All(None), entry) {
+            _ => match small::replaced(Some(&record), part, &mut { Gone::ALL }, entry) {
                 Ok(small) => {
                     let record = small.unwrap_or_else(|| Small::empty(part.key));
                     return Arc::new(

@@ -212,6 +212,17 @@ impl<'a> Members<'a> {
         self.of == CollectionType::Counter || self.summary.map_or_else(in_page, |it| it.summed > 0)
     }
 
+    /// Returns false if it is known without a search that no member has increments.
+    #[inline]
+    pub(super) fn may_have_sums(self) -> bool {
+        match (self.of, self.summary) {
+            (CollectionType::Hash | CollectionType::SortedSet, None) => {
+                self.rows.may_have_increments()
+            }
+            (_, summary) => summary.is_some_and(|summary| summary.summed > 0),
+        }
+    }
+
     /// Calls `look` with the records of the member `name`, if it has increments.
     #[inline]
     pub(super) fn summed<R>(
@@ -219,23 +230,21 @@ impl<'a> Members<'a> {
         name: &[u8],
         look: impl FnOnce(Summed<'_, 'a>) -> R,
     ) -> Option<R> {
-        let may_have = match (self.of, self.summary) {
-            (CollectionType::Hash | CollectionType::SortedSet, None) => {
-                self.rows.may_have_increments()
-            }
-            (_, summary) => summary.is_some_and(|summary| summary.summed > 0),
-        };
         let look =
             |row: RowRef<'_, 'a>| has_increments(row).then(|| with_increments(row, self.key, look));
-        may_have.then(|| self.rows.get(self.rows.kind.spot(name), look))??
+        self.may_have_sums().then(|| self.rows.get(self.rows.kind.spot(name), look))??
     }
 
-    /// Passes each sum of a member to `see`, the oldest first. In a counter all are its sums.
+    /// Does what [`Collection::sums`](tombolo_data::Collection::sums) describes.
     #[inline]
-    pub(super) fn sums(self, name: &[u8], see: &mut dyn FnMut(&Part<'a>)) {
+    pub(super) fn sums(self, name: &[u8], see: &mut dyn FnMut(&Part<'a>)) -> Option<Bytes<'a>> {
         if self.of != CollectionType::Counter {
-            self.summed(name, |summed| summed.sums().for_each(see));
-        } else if self.len() == 1 {
+            return self.summed(name, |summed| {
+                summed.sums().for_each(see);
+                summed.base(self.of).map(|(_, value)| Bytes::copied(value))
+            })?;
+        }
+        if self.len() == 1 {
             let page = self.rows.page_at(0).0;
             see(&page.row(page.start()).part(self.key));
         } else {
@@ -243,6 +252,7 @@ impl<'a> Members<'a> {
             sums.sort_by_key(|sum| sum.entry().original());
             sums.iter().for_each(see);
         }
+        None
     }
 
     /// The last value that a member was set to, without its increments.

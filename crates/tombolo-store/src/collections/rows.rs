@@ -176,7 +176,7 @@ impl<'a> Rows<'a> {
 
 impl<'a> Cursor<'a> {
     /// The member after the place.
-    #[inline]
+    #[inline(always)]
     pub(super) fn member(&mut self) -> Option<RowRef<'_, 'a>> {
         if self.page.is_end(self.at) {
             (self.rank < self.rows.len()).then(|| self.turn(self.rank))?;
@@ -185,7 +185,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Passes the member that [`Cursor::member`] has returned.
-    #[inline]
+    #[inline(always)]
     pub(super) fn advance(&mut self) {
         note_visits(1);
         self.at = self.page.next(self.at);

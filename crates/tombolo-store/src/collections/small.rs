@@ -16,6 +16,10 @@ use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
 /// Size limit of the members' page, in bytes.
 const MOST: usize = 2_048;
 
+/// The same for a set. No read passes over all of its members, and a tree would double the memory
+/// of some hundred integers.
+const MOST_OF_SET: usize = 4_096;
+
 /// Number of events up to which a collection stays small although readers must unpack it, because
 /// some events are odd or hidden. An event is odd if it has a sibling, or [is no
 /// member](is_member).
@@ -211,7 +215,8 @@ impl<'a> Small<'a> {
     /// sort many members out.
     #[inline]
     fn judge(self) -> Result<bool, Unfit> {
-        if self.members.is_empty() || self.members.len() > MOST {
+        let most = if self.members_of() == Some(CollectionType::Set) { MOST_OF_SET } else { MOST };
+        if self.members.is_empty() || self.members.len() > most {
             return self.members.is_empty().then_some(false).ok_or(Unfit);
         }
         if self.lifetimes.is_empty() && self.odd() == 0 {
@@ -281,8 +286,12 @@ impl Events {
 
 /// Returns the record of the small collection `old` after a change of its record `part`: the events
 /// `gone` are removed, and `new` is added. `None` if nothing is left.
-pub(crate) fn replaced(
-    old: Option<&Record>,
+///
+/// # Errors
+///
+/// If the collection must become large. The change can then be repeated with `gone`.
+pub(crate) fn replaced<'a>(
+    old: Option<&'a Record>,
     part: PartKey<'_>,
     gone: &mut Gone<'_>,
     new: Option<EntryRef<'_>>,
@@ -300,15 +309,19 @@ pub(crate) fn replaced(
     let found = page.find(address.spot);
     let [mut before, mut after] = <[Events; 2]>::default();
     let mut kept = Vec::new();
-    let own = found.ok().map(|at| page.row(at).rows().filter(|row| row.is_of(&address)));
-    for row in own.clone().into_iter().flatten() {
-        let is_odd = small.odd() > 0 && !is_member(part.role, row.value().as_deref());
+    let mut see = |row: RowRef<'_, 'a>| {
+        let value = row.value();
+        let is_odd = small.odd() > 0 && !is_member(part.role, value.as_deref());
         before.add(is_odd);
-        if !gone.has(row.dot()) {
+        if !gone.takes(row.entry(value.as_deref())) {
             after.add(is_odd);
             kept.push(row.to_row());
         }
+    };
+    if let Ok(at) = found {
+        page.row(at).rows().filter(|row| row.is_of(&address)).for_each(&mut see);
     }
+    *gone = Gone::AllBut(kept.iter().map(|row| row.anchor().dot).collect());
     if new.is_none() && kept.len() == before.count {
         return Ok(old.cloned());
     }
@@ -338,10 +351,6 @@ pub(crate) fn replaced(
     let head = if (Small { head, ..changed }).judge()? { head } else { head & !SHOWS };
     if head != changed.head {
         record.splice(&[Edit { old: 0..1, new: [&[head], &[]] }]);
-    }
-    // Not sooner, because after a failure the large collection passes the events.
-    if let (Gone::All(Some(see)), Some(own)) = (gone, own) {
-        own.for_each(|row| see(row.entry(row.value().as_deref())));
     }
     old.inspect(|old| record.continue_use(old));
     Ok(Some(record).filter(|record| record.value().len() > HEAD))

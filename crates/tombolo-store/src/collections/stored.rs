@@ -9,7 +9,7 @@ use super::rows::Rows;
 use super::shelf::{Shelf, State};
 use super::small::{Small, replaced};
 use crate::heap::Compaction;
-use crate::page::{Address, Kind};
+use crate::page::{Address, Kind, Row};
 use crate::record::{Gone, Rare, Record};
 use parking_lot::{RwLock, RwLockWriteGuard};
 use std::ops::ControlFlow;
@@ -17,6 +17,9 @@ use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, Replacement};
 use tombolo_data::Part;
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey};
+
+/// Bytes that a row takes at least beside its payload.
+const CELL: usize = 3;
 
 /// Bytes that a large collection takes more than a small one.
 const TREES: i64 = 1_100;
@@ -194,36 +197,49 @@ pub(crate) fn events(found: &Record, part: PartKey<'_>, see: &mut dyn FnMut(Entr
     }
 }
 
-/// Returns the bytes that the collection `key` gains by `changes`, by making them to a copy.
-pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'_>]) -> i64 {
-    let bytes =
-        |record: Option<&Record>| record.map_or(0, |it| Standing::of_record(it).bytes as i64);
+/// Measures `changes` of the collection `key`, by making them to a copy. Returns the bytes that it
+/// gains for certain, and those that the structure of its trees gains beside them.
+pub(crate) fn growth(key: &[u8], found: Option<Record>, changes: &[Replacement<'_>]) -> (i64, i64) {
+    let bytes = |it: Option<&Record>| it.map_or(0, |it| Standing::of_record(it).bytes as i64);
     let before = bytes(found.as_ref());
-    let is_large = |record: &Option<Record>| record.as_ref().and_then(Slot::of).is_some();
-    let mut copy = if is_large(&found) { Some(Slot::copy(key, found.as_ref())) } else { found };
-    for change in changes {
-        let part = PartKey::parse(change.key).expect("it belongs to the collection");
-        let mut gone = &change.gone[..];
-        for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None))
-        {
-            let gone = &mut Gone::These(std::mem::take(&mut gone));
-            if !is_large(&copy) {
-                copy = replaced(copy.as_ref(), part, gone, new)
-                    .unwrap_or_else(|_| Some(Slot::copy(key, copy.as_ref())));
-            }
-            if let Some(slot) = copy.as_ref().and_then(Slot::of) {
-                slot.change().replace(part, gone, new.as_slice(), &mut Cleared::default());
-            }
-        }
-    }
-    let finished = copy.as_ref().and_then(|it| Some(Slot::of(it)?.change().finish(it)));
-    let after = match finished {
-        Some(Changed { shrunk: Some(small), .. }) => bytes(small.as_ref()),
+    let is_large = found.as_ref().and_then(Slot::of).is_some();
+    let mut copy = if is_large { Some(Slot::copy(key, found.as_ref())) } else { found };
+    let rows: i64 = changes.iter().map(|change| try_out(&mut copy, change)).sum();
+    let changed = copy.as_ref().and_then(|it| Some(Slot::of(it)?.change().finish(it)));
+    let after = changed.and_then(|changed| changed.shrunk).unwrap_or(copy);
+    let growth = bytes(after.as_ref()) - before;
+    match after.as_ref().and_then(Slot::of) {
+        None => (growth, 0),
         // The next step of a walk may find the rest dead too, and would not see the trees go.
-        Some(_) if changes.iter().all(|it| it.new.is_empty()) => bytes(copy.as_ref()) - TREES,
-        _ => bytes(copy.as_ref()),
+        Some(_) if changes.iter().all(|it| it.new.is_empty()) => {
+            (growth + TREES * growth.min(0) / (before - TREES).max(TREES), 0)
+        }
+        Some(_) => (rows.min(growth), (growth - rows).max(0)),
+    }
+}
+
+/// Makes `change` to the collection in `copy`, which nobody else has. Returns about the bytes that
+/// its rows gain.
+fn try_out(copy: &mut Option<Record>, change: &Replacement<'_>) -> i64 {
+    let part = PartKey::parse(change.key).expect("it belongs to the collection");
+    let size = |event: &EntryRef<'_>| (CELL + Row::new(&Address::of(part), event).size()) as i64;
+    let mut rows = change.new.iter().map(size).sum();
+    let mut takes = |event: EntryRef<'_>| {
+        change.gone.contains(&event.dot).then(|| rows -= size(&event)).is_some()
     };
-    after - before
+    let mut gone = Gone::Chosen(&mut takes);
+    for new in change.new.iter().copied().map(Some).chain(change.new.is_empty().then_some(None)) {
+        if copy.as_ref().and_then(Slot::of).is_none() {
+            *copy = replaced(copy.as_ref(), part, &mut gone, new)
+                .unwrap_or_else(|_| Some(Slot::copy(part.key, copy.as_ref())));
+        }
+        if let Some(slot) = copy.as_ref().and_then(Slot::of) {
+            slot.change().replace(part, &mut gone, new.as_slice(), &mut Cleared::default());
+        }
+        gone = Gone::These(&[]);
+    }
+    drop(gone);
+    rows
 }
 
 /// A snapshot of all events of a collection.

@@ -210,7 +210,7 @@ fn mask(width: u8) -> u64 {
 }
 
 /// Reads a number of `width` bytes, the lowest first.
-#[inline]
+#[inline(always)]
 fn read(bytes: &[u8], at: usize, width: u8) -> u64 {
     let word = match (bytes[at..].first_chunk(), bytes.last_chunk()) {
         (Some(word), _) => u64::from_le_bytes(*word),
@@ -318,7 +318,7 @@ impl<'a> Page<'a> {
         self.present & 1 << column != 0
     }
 
-    #[inline]
+    #[inline(always)]
     fn get(&self, row: usize, column: usize) -> u64 {
         let width = self.widths[column];
         if width == 0 {
@@ -403,7 +403,7 @@ impl<'a> Page<'a> {
     }
 
     /// Returns the length of the payload of `row`.
-    #[inline]
+    #[inline(always)]
     fn payload_of(&self, row: usize) -> usize {
         (self.get(row, NAME) + self.get(row, VALUE)) as usize
     }
@@ -429,13 +429,13 @@ impl<'a> Page<'a> {
     }
 
     /// Returns the position of the row after that at `at`.
-    #[inline]
+    #[inline(always)]
     fn after(&self, At { row, payload }: At) -> At {
         At { row: row + 1, payload: payload + self.payload_of(row) }
     }
 
     /// Returns true if `row` exists, and belongs to the same member as the row before.
-    #[inline]
+    #[inline(always)]
     fn continues(&self, row: usize) -> bool {
         self.continued > 0 && row < self.rows && self.get(row, FLAGS) & row::CONTINUED != 0
     }
@@ -450,7 +450,7 @@ impl<'a> Page<'a> {
     }
 
     /// Returns the position of the member after that at `at`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next(&self, mut at: At) -> At {
         at = self.after(at);
         while self.continues(at.row) {

@@ -291,7 +291,7 @@ pub(crate) struct RowRef<'p, 'a> {
 
 impl<'p, 'a> RowRef<'p, 'a> {
     /// The first row of a member.
-    #[inline]
+    #[inline(always)]
     pub(super) fn new(page: &'p Page<'a>, at: At) -> RowRef<'p, 'a> {
         let name = &page.bytes[at.payload..][..page.get(at.row, NAME) as usize];
         RowRef { page, at, flags: page.get(at.row, FLAGS), name }
@@ -373,7 +373,7 @@ impl<'p, 'a> RowRef<'p, 'a> {
     }
 
     /// The name of the member.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn name(&self) -> Bytes<'a> {
         if self.flags & (INTEGER | NUMBERED) == 0 { self.name.into() } else { self.unpack_name() }
     }
@@ -422,14 +422,14 @@ impl<'p, 'a> RowRef<'p, 'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn payload(&self) -> &'a [u8] {
         let name = if self.is(CONTINUED) { 0 } else { self.name.len() };
         &self.page.bytes[self.at.payload + name..][..self.get(VALUE) as usize]
     }
 
     /// The value. `None` in a tombstone.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self) -> Option<Bytes<'a>> {
         match self.flags & FORM {
             0 => Some(self.payload().into()),
@@ -463,7 +463,7 @@ impl<'p, 'a> RowRef<'p, 'a> {
     }
 
     /// The event, with `value` as its value.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn entry<'v>(&self, value: Option<&'v [u8]>) -> EntryRef<'v> {
         let original = || Original { stamp: Stamp(self.get(BORN)), origin: self.process(AUTHOR) };
         let mark = Mark {
@@ -493,6 +493,7 @@ impl<'p, 'a> RowRef<'p, 'a> {
     }
 
     /// Returns the row for another page.
+    #[inline]
     pub(crate) fn to_row(self) -> Row<'a> {
         let mut numbers = [0; COLUMNS];
         each_used(

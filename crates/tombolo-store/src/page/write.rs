@@ -2,7 +2,7 @@
 
 use super::row::{Address, Row, RowRef, used};
 use super::{Anchor, At, BORN, COLUMNS, EXPIRES, FIRST, FLAGS, Found, HAS_LIST, HINT, Kind, LAST};
-use super::{MILLIS, NAME, PROCESSES, Page, SEQ, columns, each_used, mask};
+use super::{MILLIS, NAME, OWNER, PROCESSES, Page, SEQ, columns, each_used, mask};
 use crate::record::{Edit, Filler};
 use std::ops::Range;
 use tombolo_data::encoding::{Bytes, distance};
@@ -185,8 +185,9 @@ impl Page<'_> {
 
 /// A page that was built, whose payloads are still in its rows.
 pub(crate) struct Built<'r> {
-    /// All that precedes the payloads.
+    /// All that precedes the cells.
     head: Bytes<'static>,
+    cells: Vec<u8>,
     rows: &'r [Row<'r>],
 }
 
@@ -215,7 +216,29 @@ impl Numbers {
         bounds
     }
 
-    #[inline]
+    /// Returns the cells of `rows`. The columns `wide` have a width in `frames`.
+    fn cells(&mut self, rows: &[Row<'_>], wide: u16, frames: &[(u8, u64); COLUMNS]) -> Vec<u8> {
+        let stride: usize = columns(wide).map(|column| usize::from(frames[column].0)).sum();
+        // Each number is written as a whole word, whose surplus bytes are 0.
+        let mut cells = vec![0; rows.len() * stride + 8];
+        let mut offset = 0;
+        for column in columns(wide) {
+            let (width, base) = frames[column];
+            for (at, row) in rows.iter().enumerate() {
+                if column < OWNER || used(row.numbers[FLAGS]) & 1 << column != 0 {
+                    let word =
+                        cells[at * stride + offset..].first_chunk_mut().expect("there is room");
+                    let number = self.of(row, column).wrapping_sub(base);
+                    *word = (u64::from_le_bytes(*word) | number).to_le_bytes();
+                }
+            }
+            offset += usize::from(width);
+        }
+        cells.truncate(rows.len() * stride);
+        cells
+    }
+
+    #[inline(always)]
     fn of(&mut self, row: &Row<'_>, column: usize) -> u64 {
         match row.numbers[column] {
             order if column == HINT => order.unbounded_shr(self.shift),
@@ -276,14 +299,18 @@ impl<'r> Built<'r> {
     /// Builds the page of `rows`. Without rows it has no bytes.
     pub(crate) fn new(kind: Kind, anchor: Anchor, rows: &'r [Row<'r>]) -> Built<'r> {
         if rows.is_empty() {
-            return Built { head: Bytes::new(), rows };
+            return Built { head: Bytes::new(), cells: Vec::new(), rows };
         }
         let origin = anchor.dot.origin.0;
         let mut numbers = Numbers { origin, processes: Vec::new(), shift: shift_of(kind, rows) };
         let all_used = rows.iter().fold(0, |all, row| all | used(row.numbers[FLAGS]));
         let mut frames = [(0, 0); COLUMNS];
         if let [only] = rows {
-            each_used(only.numbers[FLAGS], |column| frames[column].1 = numbers.of(only, column));
+            each_used(
+                only.numbers[FLAGS],
+                #[inline(always)]
+                |column| frames[column].1 = numbers.of(only, column),
+            );
         } else {
             let bounds = numbers.bounds(rows);
             columns(all_used).for_each(|it| frames[it] = frame(it, bounds[it].0, bounds[it].1));
@@ -309,19 +336,8 @@ impl<'r> Built<'r> {
         }
         let mut head = Built::columns(rows, &numbers, present);
         head.extend(&described[..end]);
-        for row in rows.iter().filter(|_| wide != 0) {
-            let used = used(row.numbers[FLAGS]);
-            let mut cell: Cell = [0; size_of::<Cell>()];
-            let mut stride = 0;
-            for column in columns(wide) {
-                let (width, base) = frames[column];
-                let number = if used & 1 << column != 0 { numbers.of(row, column) } else { base };
-                cell[stride..][..8].copy_from_slice(&number.wrapping_sub(base).to_le_bytes());
-                stride += usize::from(width);
-            }
-            head.extend(&cell[..stride]);
-        }
-        Built { head, rows }
+        let cells = if wide == 0 { Vec::new() } else { numbers.cells(rows, wide, &frames) };
+        Built { head, cells, rows }
     }
 
     /// Returns all that precedes the widths and bases of the columns that are `present`.
@@ -344,13 +360,14 @@ impl<'r> Built<'r> {
 
     /// Length of the page.
     pub(crate) fn size(&self) -> usize {
-        self.head.len() + self.rows.iter().map(Row::size).sum::<usize>()
+        self.head.len() + self.cells.len() + self.rows.iter().map(Row::size).sum::<usize>()
     }
 
     /// Writes the bytes of the page.
     #[inline]
     pub(crate) fn write(&self, value: &mut Filler<'_>) {
         value.put(&self.head);
+        value.put(&self.cells);
         self.rows.iter().for_each(|row| row.payload().iter().for_each(|piece| value.put(piece)));
     }
 }

@@ -5,28 +5,27 @@ use std::any::Any;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{Dot, EntryRef};
+use tombolo_core::{Dot, EntryRef, Takes};
 
 /// The events of a key that a change removes.
 pub(crate) enum Gone<'a> {
+    /// Those that the function chooses. It must get each event once.
+    Chosen(&'a mut Takes<'a>),
     These(&'a [Dot]),
-    /// All events. The function, if there is one, gets each of them once.
-    All(Option<&'a mut dyn FnMut(EntryRef<'_>)>),
+    AllBut(Vec<Dot>),
 }
 
 impl Gone<'_> {
-    #[inline]
-    pub(crate) fn has(&self, dot: Dot) -> bool {
-        !matches!(self, Gone::These(dots) if !dots.contains(&dot))
-    }
+    pub(crate) const ALL: Self = Gone::AllBut(Vec::new());
 
-    /// Returns true if `event` is removed. Call this once for each event.
+    /// Returns true if `event` is removed.
     #[inline]
     pub(crate) fn takes(&mut self, event: EntryRef<'_>) -> bool {
-        if let Gone::All(Some(see)) = self {
-            see(event);
+        match self {
+            Gone::Chosen(takes) => takes(event),
+            Gone::These(dots) => dots.contains(&event.dot),
+            Gone::AllBut(dots) => !dots.contains(&event.dot),
         }
-        self.has(event.dot)
     }
 }
 

@@ -96,7 +96,7 @@ impl Batch {
                 [only] => &[only.entry()],
                 all => &all.iter().map(Record::entry).collect::<Vec<_>>(),
             };
-            locks[at].2.replace(part, &mut Gone::All(None), events, cleared);
+            locks[at].2.replace(part, &mut { Gone::ALL }, events, cleared);
         }
         let changed: Vec<_> =
             locks.iter_mut().map(|(number, record, lock)| (*number, lock.finish(record))).collect();
@@ -116,7 +116,8 @@ impl Batch {
 }
 
 impl ConcurrentStore {
-    /// Does [`ConcurrentStore::substitute`] for a key that belongs to no collection.
+    /// Does [`Store::exchange`](tombolo_core::Store::exchange) for a key that belongs to no
+    /// collection.
     pub(super) fn replace_in_batch(
         &mut self,
         key: &[u8],

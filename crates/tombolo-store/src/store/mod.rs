@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
-use tombolo_core::{Replacement, Store, VersionVector};
+use tombolo_core::{Replacement, Store, Takes, VersionVector};
 use tombolo_data::Arrivals;
 use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
 
@@ -119,18 +119,6 @@ impl ConcurrentStore {
         self.captures.begin(&self.records, grain, room)
     }
 
-    /// Removes the events `gone` of the record `key`, and adds `new`.
-    fn substitute(&mut self, key: &[u8], gone: &mut Gone<'_>, new: Option<EntryRef<'_>>) {
-        let part = PartKey::parse(key);
-        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
-        self.arrivals.note(key, new.and_then(|entry| entry.value));
-        match part {
-            Some(part) => self.replace_part(key, part, gone, new),
-            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
-            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
-        }
-    }
-
     /// Replaces the record of a key that belongs to no collection with the result of `change`.
     fn change(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
         let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
@@ -207,12 +195,16 @@ impl Store for ConcurrentStore {
         }
     }
 
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
-        self.substitute(key, &mut Gone::These(gone), new);
-    }
-
-    fn overwrite(&mut self, key: &[u8], new: EntryRef<'_>, see: &mut dyn FnMut(EntryRef<'_>)) {
-        self.substitute(key, &mut Gone::All(Some(see)), Some(new));
+    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        let gone = &mut Gone::Chosen(takes);
+        let part = PartKey::parse(key);
+        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
+        self.arrivals.note(key, new.and_then(|entry| entry.value));
+        match part {
+            Some(part) => self.replace_part(key, part, gone, new),
+            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
+            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
+        }
     }
 
     fn begin(&mut self) {
@@ -224,7 +216,11 @@ impl Store for ConcurrentStore {
         self.commit_batch();
     }
 
-    fn growth<'a>(&self, changes: &[Replacement<'a>]) -> i64 {
+    fn growth<'a>(
+        &self,
+        changes: &[Replacement<'a>],
+        structure: &mut dyn FnMut(&[u8], i64),
+    ) -> i64 {
         let collection = |change: &Replacement<'a>| PartKey::parse(change.key).map(|part| part.key);
         let growth = |run: &[Replacement<'a>]| {
             let Some(key) = collection(&run[0]) else {
@@ -232,7 +228,9 @@ impl Store for ConcurrentStore {
             };
             let mut found = None;
             self.with_collection(key, |record| found = Some(record.clone()));
-            collections::growth(key, found, run)
+            let (certain, beside) = collections::growth(key, found, run);
+            structure(key, beside);
+            certain
         };
         changes.chunk_by(|one, other| collection(one) == collection(other)).map(growth).sum()
     }

@@ -16,7 +16,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Does [`ConcurrentStore::substitute`] for the record `part`, whose key is `key`.
+    /// Does [`Store::exchange`](tombolo_core::Store::exchange) for the record `part`, whose key is
+    /// `key`.
     #[inline]
     pub(super) fn replace_part(
         &mut self,

@@ -213,7 +213,8 @@ fn the_growth_by_several_members_is_known_before_they_come() {
         (0..before).for_each(|name| writer.put(&field(b"key", &[name]), &value));
         let change = |(seq, key)| Replacement { key, gone: vec![], new: vec![entry(seq, &value)] };
         let changes: Vec<_> = (1..).zip(keys.iter().map(Vec::as_slice)).map(change).collect();
-        let expected = reader.bytes() as i64 + writer.store.growth(&changes);
+        let mut expected = reader.bytes() as i64;
+        expected += writer.store.growth(&changes, &mut |_, bytes| expected += bytes);
         let count = reader.collections().get(b"key", NOW).map_or(0, |found| found.count());
         assert_eq!(count, usize::from(before));
         changes.iter().for_each(|it| writer.store.replace(it.key, &[], Some(it.new[0])));

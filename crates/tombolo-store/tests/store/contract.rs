@@ -25,8 +25,13 @@ impl Store for OrderedStore {
         self.0.entries(key, see);
     }
 
-    fn replace(&mut self, key: &[u8], gone: &[Dot], new: Option<EntryRef<'_>>) {
-        self.0.replace(key, gone, new);
+    fn exchange(
+        &mut self,
+        key: &[u8],
+        takes: &mut tombolo_core::Takes<'_>,
+        new: Option<EntryRef<'_>>,
+    ) {
+        self.0.exchange(key, takes, new);
     }
 
     fn begin(&mut self) {

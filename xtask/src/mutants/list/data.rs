@@ -77,8 +77,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: an increment does not expire with its field",
         seeds: 4000,
         file: "editor.rs",
-        right: "by, expires.flatten()",
-        wrong: "by, None",
+        right: "&increment, expires.flatten()",
+        wrong: "&increment, None",
     },
     Mutant {
         name: "data: HLEN counts fields that have expired",
