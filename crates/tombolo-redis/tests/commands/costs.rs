@@ -16,7 +16,7 @@ use crate::support::{Database, TABLE, spec_of};
 
 /// Numbers of members of the large keys. Both are beyond the small encodings, and a copy of the
 /// second is beyond what [`Work::is_about`] allows.
-const SIZES: [usize; 2] = [600, 20_000];
+const SIZES: [usize; 2] = [1_200, 20_000];
 
 thread_local! {
     static ALLOCATED: Cell<usize> = const { Cell::new(0) };

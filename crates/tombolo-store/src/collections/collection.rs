@@ -220,7 +220,7 @@ impl data::Collection for Collection {
     }
 
     fn oldest(&self) -> Option<Millis> {
-        let in_page = || Small::of(&self.record).members()?.all().map(|row| row.written()).min();
+        let in_page = || Small::of(&self.record).members()?.oldest();
         self.large().map_or_else(in_page, Large::oldest)
     }
 

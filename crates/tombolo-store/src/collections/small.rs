@@ -16,9 +16,9 @@ use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, Role};
 /// Size limit of the members' page, in bytes.
 const MOST: usize = 2_048;
 
-/// The same for a set. No read passes over all of its members, and a tree would double the memory
-/// of some hundred integers.
-const MOST_OF_SET: usize = 4_096;
+/// The same for a set. A tree would add much to the memory of some hundred integers, and no
+/// lookup in a set passes over all members.
+const MOST_OF_SET: usize = 6_144;
 
 /// Number of events up to which a collection stays small although readers must unpack it, because
 /// some events are odd or hidden. An event is odd if it has a sibling, or [is no

@@ -24,7 +24,7 @@ pub(crate) use write::{Built, Change};
 
 use crate::record::Record;
 use std::num::NonZeroU32;
-use tombolo_core::{Dot, Incarnation, Stamp};
+use tombolo_core::{Dot, Incarnation, Millis, Stamp};
 use tombolo_data::encoding::{CollectionType, at_distance, take_number};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -361,6 +361,15 @@ impl<'a> Page<'a> {
             None | Some(0) if is_framed || cutoff == 0 => 0,
             Some(beyond) if is_framed && beyond > mask(self.widths[MILLIS]) => self.rows,
             _ => self.all().filter(|row| row.written().0 < cutoff).count(),
+        }
+    }
+
+    /// The earliest time at which the value of a row was made.
+    pub(crate) fn oldest(&self) -> Option<Millis> {
+        // Each change of an expiry asks, so this reads one column if it can.
+        match self.has(BORN) {
+            true => self.all().map(|row| row.written()).min(),
+            false => (0..self.rows).map(|row| Millis(self.get(row, MILLIS))).min(),
         }
     }
 
