@@ -1,20 +1,25 @@
 //! `cargo xtask mutants`: shows that the simulator and the core's tests catch mistakes.
 //!
 //! Each mutant is the core or the data types with one rule in a wrong wording. Many of them were
-//! real mistakes. The crates that the simulator needs are copied to a workspace of
-//! their own under `target/mutants`, where each mutant is built in turn and simulated, or tested
-//! where the simulator sees nothing or needs a rare schedule. One that breaks no invariant within
-//! its number of seeds, or passes the core's tests, fails the command. So does one whose text is
-//! not found exactly once, because the code has changed under it.
+//! real mistakes. The crates that the simulator needs are copied to a workspace of their own under
+//! `target/mutants`. They are built once, with all mutants in them, and a variable of the
+//! environment turns on one at a time. It is simulated, or tested where the simulator sees nothing
+//! or needs a rare schedule. One that breaks no invariant within its number of seeds, or passes the
+//! tests, fails the command. So does one whose text is not found exactly once, because the code has
+//! changed under it.
 
 mod list;
 mod nodes;
+mod planting;
 
 use anyhow::{Context, Result, bail, ensure};
 use list::{Mutant, mutants};
+use planting::{Change, SWITCH, plant};
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
 /// The crates that the simulator consists of.
@@ -25,6 +30,15 @@ const CRATES: [&str; 6] = [
     "tombolo-store",
     "tombolo-redis",
     "tombolo-sim",
+];
+
+/// The packages and targets whose tests may catch a mutant, the quickest first.
+const TESTS: [[&str; 2]; 5] = [
+    ["tombolo-core", "--lib"],
+    ["tombolo-core", "--test=rules"],
+    ["tombolo-sim", "--test=scenarios"],
+    ["tombolo-sim", "--test=seeds"],
+    ["tombolo-core", "--test=laws"],
 ];
 
 /// The arguments of the simulator that choose the schedules with streams.
@@ -42,16 +56,27 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     ensure!(!chosen.is_empty(), "no mutant is called that; their names are in xtask/src/mutants");
     let copy = root.join("target/mutants");
     prepare(root, &copy)?;
+    let simulator = build(&copy, &["build", "--package", "tombolo-sim"])?;
+    let needs_tests = chosen.iter().any(|mutant| mutant.seeds == 0);
+    let tests = TESTS.iter().filter(|_| needs_tests).map(|[package, target]| {
+        let program = build(&copy, &["test", "--no-run", "--package", package, target])?;
+        Ok((program, copy.join("crates").join(package)))
+    });
+    let tests = tests.collect::<Result<Vec<_>>>()?;
     // A core that is broken already would seem to catch every mutant.
-    ensure!(simulate(&copy, 100, &[])?.is_none(), "an invariant is broken without any mutant");
-    if chosen.iter().any(|mutant| mutant.seeds == 0) {
-        ensure!(test(&copy)?.is_none(), "a test fails without any mutant");
+    ensure!(simulate(&simulator, "", 100)?.is_none(), "an invariant is broken without any mutant");
+    if let Some((_, test)) = test(&tests, "")? {
+        bail!("{test} fails without any mutant");
     }
     println!("{:<62} {:>6}  {:>8}  caught by", "mutant", "seeds", "at seed");
     let mut survivors = 0;
     for mutant in chosen {
         let begun = Instant::now();
-        let caught = try_one(root, &copy, mutant)?;
+        let caught = match mutant.seeds {
+            0 => test(&tests, mutant.name),
+            seeds => simulate(&simulator, mutant.name, seeds),
+        };
+        let caught = caught.context(mutant.name)?;
         survivors += usize::from(caught.is_none());
         let seconds = begun.elapsed().as_secs();
         match caught {
@@ -72,10 +97,6 @@ fn is_chosen(name: &str, names: &[String]) -> bool {
     names.is_empty() || names.iter().any(|chosen| name.contains(chosen.as_str()))
 }
 
-fn is_of_streams(mutant: &Mutant) -> bool {
-    mutant.name.starts_with("stream:")
-}
-
 /// Copies the crates to a workspace of their own. Unchanged files keep their modification time, so
 /// that cargo rebuilds little.
 fn prepare(root: &Path, copy: &Path) -> Result<()> {
@@ -91,6 +112,8 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
     if !copy.join("Cargo.lock").exists() {
         fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     }
+    let planted = plant(root, mutants().map(change))?;
+    let copy_tree = |folder: &Path| copy_tree(root, copy, folder, &planted);
     for name in CRATES {
         let from = root.join("crates").join(name);
         let to = copy.join("crates").join(name);
@@ -102,33 +125,52 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
         // exist.
         for folder in ["src", "benches", "include"].map(Path::new) {
             if from.join(folder).is_dir() {
-                copy_tree(&from.join(folder), &to.join(folder))?;
+                copy_tree(&Path::new("crates").join(name).join(folder))?;
             }
         }
     }
     let tests = ["crates/tombolo-core/tests", "crates/tombolo-sim/tests"];
-    tests.into_iter().try_for_each(|tests| copy_tree(&root.join(tests), &copy.join(tests)))
+    tests.map(Path::new).into_iter().try_for_each(copy_tree)
 }
 
-fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+/// Copies a folder of the workspace. `planted` has the files that get another text.
+fn copy_tree(
+    root: &Path,
+    copy: &Path,
+    folder: &Path,
+    planted: &BTreeMap<PathBuf, String>,
+) -> Result<()> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(from).with_context(|| from.display().to_string())? {
+    for entry in fs::read_dir(root.join(folder)).with_context(|| folder.display().to_string())? {
         let entry = entry?;
         names.push(entry.file_name());
+        let path = folder.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_tree(&entry.path(), &to.join(entry.file_name()))?;
+            copy_tree(root, copy, &path, planted)?;
         } else {
-            write_if_changed(&to.join(entry.file_name()), &fs::read(entry.path())?)?;
+            copy_file(root, copy, &path, planted)?;
         }
     }
     // A file that was deleted or renamed would still be compiled.
-    for entry in fs::read_dir(to)? {
+    for entry in fs::read_dir(copy.join(folder))? {
         let entry = entry?;
         if !names.contains(&entry.file_name()) && entry.file_type()?.is_file() {
             fs::remove_file(entry.path())?;
         }
     }
     Ok(())
+}
+
+fn copy_file(
+    root: &Path,
+    copy: &Path,
+    file: &Path,
+    planted: &BTreeMap<PathBuf, String>,
+) -> Result<()> {
+    match planted.get(file) {
+        Some(text) => write_if_changed(&copy.join(file), text.as_bytes()),
+        None => write_if_changed(&copy.join(file), &fs::read(root.join(file))?),
+    }
 }
 
 fn write_if_changed(path: &Path, content: &[u8]) -> Result<()> {
@@ -140,93 +182,56 @@ fn write_if_changed(path: &Path, content: &[u8]) -> Result<()> {
     fs::write(path, content).with_context(|| path.display().to_string())
 }
 
-/// Applies one mutant, runs the simulator or the tests, and restores the file. Returns the seed and
-/// the invariant that caught the mutant.
-fn try_one(root: &Path, copy: &Path, mutant: &Mutant) -> Result<Option<(u64, String)>> {
-    let original = original(root, mutant)?;
-    let file = copy.join(path_of(mutant));
-    fs::write(&file, original.replace(mutant.right, mutant.wrong))?;
-    let caught = match mutant.seeds {
-        0 => test(copy),
-        seeds if is_of_streams(mutant) => simulate(copy, seeds, &WITH_STREAMS),
-        seeds => simulate(copy, seeds, &[]),
-    };
-    // An error is passed on only after the file is restored.
-    let caught = caught.with_context(|| mutant.name.to_string());
-    fs::write(&file, original)?;
-    caught
-}
-
-fn path_of(mutant: &Mutant) -> PathBuf {
-    let name = match mutant.name.split_once(':') {
+fn change(mutant: &Mutant) -> Change {
+    let package = match mutant.name.split_once(':') {
         Some(("data" | "stream", _)) => "tombolo-data",
         Some(("store", _)) => "tombolo-store",
         _ => "tombolo-core",
     };
-    Path::new("crates").join(name).join("src").join(mutant.file)
+    let file = Path::new("crates").join(package).join("src").join(mutant.file);
+    Change { name: mutant.name, file, right: mutant.right, wrong: mutant.wrong }
 }
 
-/// The content of a mutant's file. Fails unless it contains the text to replace exactly once.
-fn original(root: &Path, mutant: &Mutant) -> Result<String> {
-    let file = path_of(mutant);
-    let original = fs::read_to_string(root.join(&file))
-        .with_context(|| format!("mutant {:?}: {}", mutant.name, file.display()))?;
-    let found = original.matches(mutant.right).count();
-    ensure!(
-        found == 1,
-        "mutant {:?}: its text is {found} times in {}; write it anew for what the code says now",
-        mutant.name,
-        file.display()
-    );
-    Ok(original)
-}
-
-/// Runs the core's tests and the simulator's scenarios. Returns the first that failed.
-fn test(copy: &Path) -> Result<Option<(u64, String)>> {
-    // One after the other, so that the slow ones are only built if the others pass.
-    let targets = [
-        ["tombolo-core", "--lib"],
-        ["tombolo-core", "--test=rules"],
-        ["tombolo-sim", "--test=scenarios"],
-        ["tombolo-core", "--test=laws"],
-        ["tombolo-sim", "--test=seeds"],
-    ];
-    targets.iter().find_map(|target| test_one(copy, target).transpose()).transpose()
-}
-
-/// Runs tests. `chosen` is the name of their package, and further arguments of `cargo test`.
-fn test_one(copy: &Path, chosen: &[&str]) -> Result<Option<(u64, String)>> {
-    let run = cargo(copy, &["test", "--quiet", "--offline", "--package"]).args(chosen).output()?;
-    if run.status.success() {
-        return Ok(None);
-    }
-    let said = String::from_utf8_lossy(&run.stdout);
-    // "---- law::siblings::… stdout ----"
-    let mut headings = said.lines().filter_map(|line| line.strip_prefix("---- "));
-    let name = headings.next().and_then(|heading| heading.strip_suffix(" stdout ----"));
-    let failed = name.map(|name| (0, format!("the test {name}")));
-    // A run that fails without a failed test comes from a mutant that does not build.
-    failed
-        .map(Some)
-        .with_context(|| format!("it does not build:\n{}", String::from_utf8_lossy(&run.stderr)))
-}
-
-fn cargo(copy: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_string()));
-    command.args(arguments).env("CARGO_TARGET_DIR", copy.join("target")).current_dir(copy);
-    command
-}
-
-fn simulate(copy: &Path, seeds: u64, choice: &[&str]) -> Result<Option<(u64, String)>> {
-    let build =
-        ["build", "--quiet", "--offline", "--profile", "simulate", "--package", "tombolo-sim"];
-    let built = cargo(copy, &build).output()?;
+/// Builds one program with `arguments` of cargo, and returns its path.
+fn build(copy: &Path, arguments: &[&str]) -> Result<PathBuf> {
+    let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_string()));
+    cargo.args(arguments).args(["--offline", "--profile", "simulate"]);
+    cargo.arg("--message-format=json-render-diagnostics");
+    let built = cargo.env("CARGO_TARGET_DIR", copy.join("target")).current_dir(copy).output()?;
     if !built.status.success() {
-        bail!("it does not build:\n{}", String::from_utf8_lossy(&built.stderr));
+        bail!("the mutants do not build:\n{}", String::from_utf8_lossy(&built.stderr));
     }
-    let run = Command::new(copy.join("target/simulate/tombolo-sim"))
+    let said = String::from_utf8(built.stdout)?;
+    let path = |line: &str| Some(line.split_once(r#""executable":""#)?.1.split_once('"')?.0.into());
+    said.lines().rev().find_map(path).context("cargo names no program")
+}
+
+/// Runs the programs of tests in their folders, up to the first test that fails.
+fn test(programs: &[(PathBuf, PathBuf)], mutant: &str) -> Result<Option<(u64, String)>> {
+    for (program, folder) in programs {
+        let mut command = Command::new(program);
+        command.env(SWITCH, mutant).current_dir(folder);
+        let mut run = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        for line in BufReader::new(run.stdout.take().context("it has a pipe")?).lines() {
+            let line = line?;
+            let failed = line.strip_prefix("test ").and_then(|it| it.strip_suffix(" ... FAILED"));
+            if let Some(name) = failed {
+                run.kill()?;
+                run.wait()?;
+                return Ok(Some((0, format!("the test {name}"))));
+            }
+        }
+        ensure!(run.wait()?.success(), "{} ended without a failed test", program.display());
+    }
+    Ok(None)
+}
+
+/// Returns the first seed that fails, with the invariant that it breaks.
+fn simulate(simulator: &Path, mutant: &str, seeds: u64) -> Result<Option<(u64, String)>> {
+    let run = Command::new(simulator)
         .args(["--first", "1", "--seeds", &seeds.to_string()])
-        .args(choice)
+        .args(WITH_STREAMS.iter().filter(|_| mutant.starts_with("stream:")))
+        .env(SWITCH, mutant)
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);
     if run.status.success() {
@@ -247,10 +252,6 @@ mod tests {
     #[test]
     fn the_text_of_every_mutant_occurs_once() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let missing: Vec<String> = mutants()
-            .filter_map(|mutant| original(root, mutant).err())
-            .map(|error| error.to_string())
-            .collect();
-        assert!(missing.is_empty(), "{}", missing.join("\n"));
+        plant(root, mutants().map(change)).unwrap();
     }
 }

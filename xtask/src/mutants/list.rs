@@ -16,9 +16,9 @@ pub(super) struct Planted {
     pub(super) name: &'static str,
     /// File to change, below `crates`.
     pub(super) file: &'static str,
-    /// An expression that occurs exactly once in the file.
+    /// The text to replace, which must occur exactly once, inside a function.
     pub(super) right: &'static str,
-    /// The wrong expression, of the same type.
+    /// The replacement.
     pub(super) wrong: &'static str,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Mutant {
     /// File to change, in the source of the core. That of a mutant whose name begins with `data:`
     /// or `store:` is in the source of that crate; `stream:` is like `data:`.
     pub(super) file: &'static str,
-    /// The text to replace, which must occur exactly once.
+    /// The text to replace, which must occur exactly once, inside a function.
     pub(super) right: &'static str,
     /// The replacement.
     pub(super) wrong: &'static str,

@@ -296,3 +296,40 @@ pub(super) fn remove<S: Store>(
         content.merge(key, &[dot], None);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conflict::Conflicts;
+    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::entry::{Entry, Mark};
+    use crate::feed::Feed;
+    use crate::id::Incarnation;
+    use crate::{BTreeStore, Stamp};
+
+    const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
+
+    /// Returns true if a response with [`DOT`] is progress for a replica after `before`.
+    fn is_progress(before: impl FnOnce(&mut Replica<BTreeStore>)) -> bool {
+        let declaration = Declaration::database(Consistency::Ordered);
+        let store = BTreeStore::default();
+        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
+        before(&mut replica);
+        let mut content = Content::new(replica, Conflicts::new(0, &declaration), Feed::new(0));
+        let value = Some([7].into());
+        let entry =
+            Entry { dot: DOT, stamp: Stamp(1), mark: Mark::default(), expires: None, value };
+        let found = ChunkKey { key: (*b"k").into(), others: Vec::new(), entries: [entry].into() };
+        let mut join = Join::default();
+        join.merge_key(&mut content, &found, &VersionVector::default());
+        join.has_merged
+    }
+
+    /// Otherwise a node whose memory is full would ask for the same response for ever (rule 19).
+    #[test]
+    fn an_entry_that_every_response_brings_again_is_no_progress() {
+        assert!(is_progress(|_| ()));
+        assert!(!is_progress(|replica| replica.merge(b"k", &[DOT], None, false)));
+        assert!(!is_progress(|replica| replica.reclaim(b"k", DOT)));
+    }
+}

@@ -132,3 +132,16 @@ fn collections_that_become_trees_in_a_merge_need_room_for_that() {
         "held 0 1 \n limit 0 9000 \n limit 1 9000 \n wait 200 \n joined 0 1",
     );
 }
+
+#[test]
+fn nodes_do_not_fill_each_other_while_the_only_open_copy_does_not_fit() {
+    let script = "declare policy=newest
+         start all \n wait 60 \n link all \n wait 60 \n drop 0 \n wait 60
+         cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2 \n down 0 1 \n down 0 2
+         create 0 \n wait 1000 \n put 0 a $$$ \n wait 60
+         limit 1 2300 \n limit 2 2300 \n cut 1 2 \n unlink 1 2
+         heal 0 1 \n heal 0 2 \n link 0 1 \n link 0 2 \n wait 400
+         heal 1 2 \n link 1 2 \n wait 400 \n shut 1 \n shut 2
+         limit 1 9000 \n limit 2 9000 \n wait 400 \n open 1 \n records 2 1 \n whole";
+    scenario(3, &script.replace('$', &"v".repeat(1_000)));
+}

@@ -205,7 +205,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 0,
         file: "leftovers.rs",
         right: "knowledge.stable.includes(&since)",
-        wrong: "(!is_emptied || knowledge.stable.includes(&since))",
+        wrong: "(found.of().is_some() || knowledge.stable.includes(&since))",
     },
     Mutant {
         name: "data: short memory frees all leftovers of a key",

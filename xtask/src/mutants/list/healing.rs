@@ -32,6 +32,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "self.has_merged = true;",
     },
     Mutant {
+        name: "19: a restored entry counts as progress",
+        seeds: 0,
+        file: "sync/join.rs",
+        right: "// That is no progress: making room may reclaim the entry again, for ever.",
+        wrong: "self.has_merged = true;",
+    },
+    Mutant {
+        name: "19: a table opens while its only open copy does not fit",
+        seeds: 0,
+        file: "node/machine/opening.rs",
+        right: "if is_short { state.has_synced_with_open() }",
+        wrong: "if is_short { state.has_synced_with_open() || state.is_filled(&self.cx) }",
+    },
+    Mutant {
         name: "18: a sync restores nothing",
         seeds: 0,
         file: "sync/join.rs",

@@ -214,7 +214,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "let reach = |(peer, _), origin| stability.reach(peer, origin);\n\
                 let own = |origin| replica.origins().seen(origin);\n\
                 let stable = |origin| \
-                self.peers.iter().map(|peer| reach(peer, origin)).fold(own(origin), u64::min);",
+                peers.iter().map(|peer| reach(peer, origin)).fold(own(origin), u64::min);",
     },
     Mutant {
         name: "7: a delete leaves no tombstone",
@@ -285,7 +285,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "sync/request.rs",
         right: "            Sink::Fill(join) => Finished::Filled(join.report()),",
         wrong: "            Sink::Fill(join) => {\n\
-                join::claim(content, peers, &open.seen.unwrap_or_default(), Vec::new());\n\
+                join::claim(content, peers, &open.seen.unwrap_or_default(), &SyncEnd::default());\n\
                 Finished::Filled(join.report())\n\
                 }",
     },
@@ -295,7 +295,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "sync/request.rs",
         right: "            Sink::Preview(preview) => Finished::Looked(preview.into_preview()),",
         wrong: "            Sink::Preview(preview) => {\n\
-                join::claim(content, peers, &open.seen.unwrap_or_default(), Vec::new());\n\
+                join::claim(content, peers, &open.seen.unwrap_or_default(), &SyncEnd::default());\n\
                 Finished::Looked(preview.into_preview())\n\
                 }",
     },

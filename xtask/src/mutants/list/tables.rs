@@ -129,7 +129,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         seeds: 0,
         file: "node/machine/mod.rs",
         right: "known.declaration.owner_down == OwnerDown::Keep",
-        wrong: "known.declaration.owner_down != OwnerDown::Hide || resolves",
+        wrong: "known.declaration.owner_down == OwnerDown::Keep || true",
     },
     Mutant {
         name: "10: the records of an owner that is down are shown",
