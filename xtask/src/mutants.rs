@@ -33,10 +33,11 @@ const CRATES: [&str; 6] = [
 ];
 
 /// The packages and targets whose tests may catch a mutant, the quickest first.
-const TESTS: [[&str; 2]; 5] = [
+const TESTS: [[&str; 2]; 6] = [
     ["tombolo-core", "--lib"],
     ["tombolo-core", "--test=rules"],
     ["tombolo-sim", "--test=scenarios"],
+    ["tombolo-store", "--test=store"],
     ["tombolo-sim", "--test=seeds"],
     ["tombolo-core", "--test=laws"],
 ];
@@ -129,7 +130,8 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
             }
         }
     }
-    let tests = ["crates/tombolo-core/tests", "crates/tombolo-sim/tests"];
+    let tests =
+        ["crates/tombolo-core/tests", "crates/tombolo-sim/tests", "crates/tombolo-store/tests"];
     tests.map(Path::new).into_iter().try_for_each(copy_tree)
 }
 

@@ -155,3 +155,16 @@ pub(super) enum Judged {
     /// The process has refuted being forgotten, and is a member again.
     Returned,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_from_before_a_goodbye_does_not_take_it_back() {
+        let member = Member::unheard(NodeId { name: "a".into(), started: 1 }, String::new());
+        let mut former = Former::default();
+        former.add(&Member { left: true, ..member.clone() });
+        assert_eq!(former.judge(&member), Judged::Outdated);
+    }
+}

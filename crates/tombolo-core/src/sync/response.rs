@@ -240,13 +240,14 @@ impl Response {
     fn keys_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let replica = content.replica();
         let mut chunk = Chunk::default();
+        let mut last_lifetime = None;
         let mut bytes = 0;
         while bytes < most {
             let Some(key) = self.todo.pop() else { break };
             // Read now, not when the walk found the key: it may hold something else by now (rule
             // 4c).
             let found = read(replica, &self.asker, &key);
-            chunk.keys.extend(self.lifetime_before(replica, &found));
+            chunk.keys.extend(self.lifetime_before(replica, &found, &mut last_lifetime));
             if found.entries.len() > 1 && found.size() > SIBLINGS {
                 // Large siblings may together exceed the size of a message, so each is sent in its
                 // own chunk.
@@ -272,15 +273,17 @@ impl Response {
         Some(chunk)
     }
 
-    /// The lifetime of a member that the asker has reclaimed, if it lacks that too. Without the
-    /// lifetime it would not take the member back.
+    /// The lifetime of a member, if the asker lacks both. Without the lifetime it would show an
+    /// expired member, and would not take back one that it has reclaimed.
     fn lifetime_before<S: Store>(
         &mut self,
         replica: &Replica<S>,
         member: &ChunkKey,
+        last: &mut Option<Box<[u8]>>,
     ) -> Option<ChunkKey> {
-        member.entries.iter().find(|entry| entry.dot.is_in(&self.asker.reclaimed))?;
-        let lifetime = read(replica, &self.asker, &replica.store().lifetime_of(&member.key)?);
+        let key = replica.store().lifetime_of(&member.key);
+        let key = key.filter(|it| !member.entries.is_empty() && last.as_ref() != Some(it))?;
+        let lifetime = read(replica, &self.asker, last.insert(key));
         self.asker.gets(&lifetime);
         (!lifetime.entries.is_empty()).then_some(lifetime)
     }

@@ -158,6 +158,37 @@ fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
 }
 
 #[test]
+fn short_memory_frees_only_a_part_of_a_key_that_the_absent_member_cannot_know() {
+    let members = ('a'..='z').map(|it| it.to_string().repeat(70)).collect::<Vec<_>>().join(" ");
+    let during = format!(
+        "send 0 SADD k0 0 {members} ; PEXPIREAT k0 +100
+         wait 300 \n records 0 28
+         short 0 \n send 0 SADD k1 a \n wait 100 \n records 0 27"
+    );
+    across_a_split(100_000, "", &during, "");
+}
+
+#[test]
+fn a_sync_brings_no_expired_member_before_its_lifetime() {
+    across_a_split(
+        0,
+        "send 0 SADD k0 a ; PEXPIREAT k0 +300",
+        "send 0 SADD k0 b \n wait 500 \n records 0 3 \n records 1 0",
+        "read 1 EXISTS k0 = 0",
+    );
+}
+
+#[test]
+fn a_clear_marker_keeps_the_increments_that_it_has_not_seen() {
+    across_a_split(
+        100_000,
+        &format!("send 0 HSET k0 b {} ; HINCRBY k0 a 1", "b".repeat(3_000)),
+        "send 1 DEL k0 \n send 0 HINCRBY k0 a 2",
+        "read 1 HGET k0 a = 2",
+    );
+}
+
+#[test]
 fn a_member_that_the_other_side_added_expires_although_the_lifetime_was_freed() {
     across_a_split(
         0,
@@ -274,5 +305,34 @@ fn the_expiry_of_a_collection_stays_until_all_nodes_have_lost_its_members() {
          read 1 SMEMBERS k0 = b
          whole
          records 1 2",
+    );
+}
+
+/// Node 1 adds a member after the deadline, of which it has not heard, and then reports no more.
+#[test]
+fn an_expired_lifetime_beside_a_new_member_stays_until_all_nodes_have_lost_the_old_ones() {
+    scenario(
+        2,
+        "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a \n wait 60
+         send 0 PEXPIREAT k0 +5 \n pass 6
+         send 1 SADD k0 b \n wait 40
+         pause 1 \n wait 150 \n records 0 2
+         unpause 1 \n whole \n records 0 1",
+    );
+}
+
+/// Node 0 has not noticed the cut when it adds the member, and so does not repeat the lifetime.
+#[test]
+fn a_stable_lifetime_stays_with_the_members_that_wait_for_an_absent_node() {
+    scenario(
+        2,
+        "database consistency=ordered \n leftovers 0
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a ; PEXPIREAT k0 +300 \n wait 60
+         cut 0 1 \n send 0 SADD k0 b
+         unlink 0 1 \n down 0 1 \n down 1 0 \n wait 500
+         read 0 EXISTS k0 = 0
+         whole",
     );
 }

@@ -110,7 +110,9 @@ fn a_stream_that_is_renamed_and_back_keeps_the_entries_of_the_other_island() {
         "send 0 XADD k0 1-1 v a \n rest \n {SPLIT}
          send 0 XADD k0 2-1 v b
          pass 5
-         send 1 RENAME k0 k1 ; RENAME k1 k0"
+         send 1 RENAME k0 k1 ; RENAME k1 k0
+         heal 0 1 \n link 0 1 \n rest
+         records 0 5            # the group, and each entry with a run of its own"
     ));
 }
 
@@ -167,15 +169,32 @@ fn a_group_goes_back_for_entries_that_a_forgotten_node_brings() {
     ));
 }
 
+/// Node 1 misses the first two entries, gets the writes of `next`, and then leads.
+fn behind_a_hole(next: &str, story: &str) {
+    on_two_nodes(&format!(
+        "hold 1 0 messages 90 \n overflow 0 1
+         send 0 XADD k0 1-1 v a ; XADD k0 2-1 v b \n resume 0 1 \n rest
+         send 0 {next} \n deliver 0 1 ops 9
+         {SPLIT} \n {story}"
+    ));
+}
+
+#[test]
+fn a_leader_that_is_catching_up_delivers_no_entry_before_an_earlier_one_of_its_run() {
+    behind_a_hole(
+        "XADD k0 3-1 v c",
+        "read 1 XLEN k0 = 1
+         send 1 XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
+         read 1 XPENDING k0 g 0 99 9 =",
+    );
+}
+
 #[test]
 fn a_leader_that_is_catching_up_keeps_a_pending_entry_that_may_still_arrive() {
-    on_two_nodes(&format!(
-        "{SPLIT} \n send 0 XADD k0 1-1 v a ; XREADGROUP GROUP g c COUNT 9 STREAMS k0 >
-         {SYNC_BEGINS} \n {SPLIT}
-         catching-up 1
-         read 1 XLEN k0 = 0
-         send 1 XAUTOCLAIM k0 g c 0 0 COUNT 1000"
-    ));
+    behind_a_hole(
+        "XREADGROUP GROUP g c COUNT 9 STREAMS k0 >",
+        "send 1 XAUTOCLAIM k0 g c 0 0 COUNT 1000",
+    );
 }
 
 #[test]

@@ -171,6 +171,15 @@ fn a_collection_that_begins_again_after_its_expiry_visits_no_old_member() {
 }
 
 #[test]
+fn the_members_of_an_earlier_collection_are_no_key_although_nobody_reads_it() {
+    let (mut writer, reader) = Writer::open(Order::Hashed);
+    (0..MANY).for_each(|number| writer.put(&field(b"key", &number.to_be_bytes()), b""));
+    let later = Lifetime { floor: NOW, ..Lifetime::default() };
+    writer.put(&PartKey::lifetime(b"key").to_bytes(), &later.to_bytes());
+    assert_eq!(reader.collections().len(), 0);
+}
+
+#[test]
 fn members_change_together_with_the_other_keys_of_a_batch() {
     let (mut writer, reader) = Writer::open(Order::Hashed);
     let mut write = |round: u64| {

@@ -19,7 +19,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "data: a clear marker stands for the resets of sums",
-        seeds: 4000,
+        seeds: 0,
         file: "key.rs",
         right: "if tally.may_need_resets(me) {",
         wrong: "if false && tally.may_need_resets(me) {",
@@ -195,7 +195,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "data: a lifetime goes before the members that it hides",
-        seeds: 4000,
+        seeds: 0,
         file: "leftovers.rs",
         right: "let may_go = is_clear\n",
         wrong: "let may_go = true\n",
@@ -206,6 +206,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "leftovers.rs",
         right: "knowledge.stable.includes(&since)",
         wrong: "(found.of().is_some() || knowledge.stable.includes(&since))",
+    },
+    Mutant {
+        name: "4c: a member is sent before its lifetime",
+        seeds: 0,
+        file: "sync/response.rs",
+        right: "!member.entries.is_empty() && last",
+        wrong: "member.entries.iter().any(|it| it.dot.is_in(&self.asker.reclaimed)) && last",
     },
     Mutant {
         name: "data: short memory frees all leftovers of a key",
