@@ -108,6 +108,21 @@ impl<S: Store> Content<S> {
         self.feed.watch(&mut self.replica)
     }
 
+    /// Publishes the values that have expired. See [`Feed::tell_expiries`].
+    pub fn tell_expiries(&mut self) -> bool {
+        self.feed.tell_expiries(&self.replica)
+    }
+
+    /// Tells of an expired collection before a write at `time` begins its key anew.
+    #[inline]
+    pub fn tell_expiry_of(&mut self, key: &[u8], time: Millis) {
+        if self.feed.tells_expiries()
+            && let Some(lifetime) = self.replica.store().lifetime_replaced_by(key)
+        {
+            self.note_expiry(&lifetime, time);
+        }
+    }
+
     /// Publishes changes of records whose owners went up or down. See [`Feed::publish_turned`].
     pub fn publish_turned(&mut self, most: usize) -> bool {
         self.feed.publish_turned(&self.replica, most)
@@ -171,6 +186,7 @@ impl<S: Store> Content<S> {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
             Change::Put { .. } | Change::Delete | Change::Retract => {}
         }
+        self.tell_expiry_of(key, now);
         let event = self.replica.write(now, key, change)?;
         self.follow_event(key, &event);
         Some(self.replica.written(&event))
@@ -202,6 +218,7 @@ impl<S: Store> Content<S> {
                 .iter()
                 .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
         }
+        self.tell_expiry_of(op.key, op.entry.stamp.millis());
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
         self.follow_event(op.key, &op.entry);

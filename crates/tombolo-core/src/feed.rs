@@ -3,9 +3,10 @@
 //! A watcher that starts from a key's value and applies the key's changes in order ends with the
 //! current value. No change is left out, but a change may be published twice, and a delete may be
 //! published for a key that held nothing. Readers stop seeing an expired value at once, and its
-//! delete is published when the sweep removes the value.
+//! delete is published when the sweep removes the value, or [on time](Feed::tell_expiries).
 
 use crate::entry::Entry;
+use crate::expiries::Expiries;
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::{Cursor, Store};
@@ -17,6 +18,9 @@ use alloc::vec::Vec;
 
 /// Bytes that a change takes in memory besides its key and its value.
 const OVERHEAD: usize = 128;
+
+/// Number of expiries that are published in one step.
+const EXPIRIES: usize = 256;
 
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -86,6 +90,8 @@ struct Open {
     next: Option<Cursor>,
     /// Keys that the scan found and whose change is still to be published.
     due: Vec<Box<[u8]>>,
+    /// `None` until a watcher asks for expiries on time.
+    expiries: Option<Expiries>,
 }
 
 impl Feed {
@@ -128,13 +134,67 @@ impl Feed {
         if self.open.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
-            self.publish(change_between(key, before, after, replica));
+            let was_told = self.follow_expiries(key, before, after, replica);
+            let change = change_between(key, before, after, replica);
+            self.publish(change.filter(|it| !was_told || it.kind != ChangeKind::Delete));
         }
+    }
+
+    /// Publishes the values that have expired, for a watcher that does not wait for the sweep. From
+    /// the first call on, they also precede every later change. Returns true if more are due.
+    pub fn tell_expiries<S: Store>(&mut self, replica: &Replica<S>) -> bool {
+        let Some(open) = &mut self.open else { return false };
+        let expiries = open.expiries.get_or_insert_with(Expiries::new);
+        expiries.refill(replica.store(), replica.time()) | self.publish_expired(replica)
+    }
+
+    /// Returns true once [`Feed::tell_expiries`] was called.
+    #[inline]
+    pub fn tells_expiries(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.expiries.is_some())
+    }
+
+    /// The time of the next expiry that [`Feed::tell_expiries`] will publish, if that is near.
+    pub fn next_expiry(&self) -> Option<Millis> {
+        self.open.as_ref()?.expiries.as_ref()?.next()
+    }
+
+    fn expiries(&mut self) -> Option<&mut Expiries> {
+        self.open.as_mut()?.expiries.as_mut()
+    }
+
+    fn publish_expired<S: Store>(&mut self, replica: &Replica<S>) -> bool {
+        for _ in 0..EXPIRIES {
+            let turned = self.expiries().and_then(|all| all.take_turned(replica.time()));
+            let Some(key) = turned else { return false };
+            self.publish(standing(&key, ChangeKind::Update, ChangeKind::Delete, replica));
+        }
+        true
+    }
+
+    /// Notes the expiries of a change. Returns true if all values from before were told as expired.
+    fn follow_expiries<S: Store>(
+        &mut self,
+        key: &[u8],
+        before: &[Entry],
+        after: &[Entry],
+        replica: &Replica<S>,
+    ) -> bool {
+        let Some(expiries) = self.expiries() else { return false };
+        let is_in = |all: &[Entry], at: &Millis| all.iter().any(|it| it.expires == Some(*at));
+        let gone = before.iter().filter_map(|it| it.expires.filter(|at| !is_in(after, at)));
+        let told = gone.filter(|at| expiries.remove(*at, key)).count();
+        self.publish_expired(replica);
+        for at in after.iter().filter_map(|it| it.expires.filter(|at| !is_in(before, at))) {
+            self.expiries().into_iter().for_each(|all| all.insert(at, key, replica.time()));
+        }
+        told == before.len()
     }
 
     /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).
     pub fn on_cleared<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
         if let Some((before, after)) = replica.delta().values() {
+            self.follow_expiries(key, before, after, replica);
             let mut change = change_between(key, before, after, replica);
             if let Some(gone) = change.as_mut().filter(|it| it.kind == ChangeKind::Delete) {
                 gone.kind = ChangeKind::Hidden;

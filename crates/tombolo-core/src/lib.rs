@@ -26,6 +26,7 @@ mod early;
 mod entry;
 mod error;
 mod executed;
+mod expiries;
 mod feed;
 mod fragment;
 pub mod glob;

@@ -163,8 +163,14 @@ pub trait Store {
         false
     }
 
+    /// Returns the record with the lifetime of the collection that a write of `key` may replace.
+    fn lifetime_replaced_by(&self, _key: &[u8]) -> Option<Box<[u8]>> {
+        None
+    }
+
     /// Stops counting the collection of the record `lifetime` as a key, if it has expired at
-    /// `time`. Returns true only once for each expiry, and only if the collection had members.
+    /// `time`. Returns true only once for each expiry, and only if the collection had members and
+    /// no string lies beside it, which has an expiry of its own.
     fn note_expiry(&mut self, _lifetime: &[u8], _time: Millis) -> bool {
         false
     }

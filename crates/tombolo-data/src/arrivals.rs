@@ -19,7 +19,8 @@ pub struct Arrivals {
 struct Watched {
     watchers: usize,
     arrivals: u64,
-    is_fresh: bool,
+    /// `None` without news, and false if elements were only taken.
+    fresh: Option<bool>,
 }
 
 impl Arrivals {
@@ -55,21 +56,24 @@ impl Arrivals {
         // The consumers of a group also stop waiting when the group is gone.
         let may_end_group = matches!(subject.aspect, Aspect::Lifetime | Aspect::Cleared)
             || matches!(subject.stream_part(), Some(StreamPart::Group(_)));
-        if !is_arrival && !may_end_group {
+        let is_taken = value.is_none() || subject.stream_part() == Some(StreamPart::Delivery);
+        let is_news = is_arrival || may_end_group;
+        if !is_news && !is_taken {
             return;
         }
         let Some(watched) = self.watched.get_mut(subject.key) else { return };
         watched.arrivals += u64::from(is_arrival);
-        if !std::mem::replace(&mut watched.is_fresh, true) {
+        if watched.fresh.replace(is_news || watched.fresh == Some(true)).is_none() {
             self.fresh.push(subject.key.into());
         }
     }
 
-    /// Takes the next key that has had arrivals since it was taken last, or may have lost a group.
+    /// Takes the next key that has changed since it was taken last. Also returns true if it has had
+    /// arrivals or may have lost a group, and false if others have only taken from it.
     #[inline]
-    pub fn take(&mut self) -> Option<Box<[u8]>> {
+    pub fn take(&mut self) -> Option<(Box<[u8]>, bool)> {
         let key = self.fresh.pop()?;
-        self.watched.get_mut(&key).into_iter().for_each(|watched| watched.is_fresh = false);
-        Some(key)
+        let fresh = self.watched.get_mut(&key).and_then(|watched| watched.fresh.take());
+        Some((key, fresh == Some(true)))
     }
 }

@@ -1,5 +1,6 @@
 //! The one commit. No other code calls the writes of the core, except for the entries of a log.
 
+use crate::announcements;
 use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Neighbours, OVERHEAD, Victim};
@@ -109,7 +110,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);
         let writer = self.origin();
-        let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
+        let Keyspace { rules, unique, has_level_16, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
         let seed = self.table.me().0 ^ transactions.rotate_left(32);
         let few = self.table.limits().step;
@@ -124,6 +125,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             members: self.table.roster().members,
             has_all_members: rules.is_strict || !self.table.lacks_members(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
+            has_level_16,
+            needs_level_16: false,
             unique,
             room: Some(self.room),
             few,
@@ -181,6 +184,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Keeps later transactions from using the numbers that `draft` gave to sums and places.
     pub fn reserve(&mut self, draft: &Draft) {
         self.keyspace.unique = self.keyspace.unique.max(draft.start.unique);
+        self.keyspace.needs_level_16 |= draft.start.needs_level_16;
     }
 
     fn write_draft(
@@ -189,7 +193,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         began: Millis,
         request: Option<Answered<'_>>,
     ) -> Result<Option<u64>, Refusal> {
-        if writes.is_empty() {
+        let announced = writes.announced.as_deref();
+        if writes.is_empty() && announced.is_none_or(<[u8]>::is_empty) {
             return Ok(None);
         }
         debug_assert!(request.is_none() || self.table.leads(), "only the leader executes requests");
@@ -208,7 +213,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         });
         self.make_room(changes.clone(), &|key| writes.concern(key))?;
         let now = began.max(self.now);
-        let count = writes.count();
+        let count = writes.count() + announced.map_or(0, |it| announcements::pieces(it).count());
         let late = self.expiring_meanwhile(writes, count, began, now);
         let in_time = changes.filter(|(record, change)| {
             let is_late = |late: &BTreeSet<_>| {
@@ -216,7 +221,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             };
             !late.as_ref().is_some_and(is_late)
         });
-        let last = self.write(now, in_time, count > 1, request);
+        let last = match announced {
+            None => self.write(now, in_time, count > 1, request),
+            Some(all) => self.write(now, announcements::around(all, in_time), true, request),
+        };
         for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
             self.keyspace.cleaner.note(&*found, now);
         }
@@ -431,11 +439,19 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
                 break;
             }
         }
-        let mut transaction = self.begin();
+        let mut transaction = self.begin_upkeep();
         let keys = victims.iter().filter(|it| it.evict(&mut transaction) == Ok(true)).count();
         let done = self.commit_for(transaction.finish(), None);
         debug_assert!(done.is_ok(), "an eviction needs no room");
         self.keyspace.evicted += keys as u64;
+    }
+
+    pub(crate) fn begin_upkeep(&mut self) -> Transaction<'r> {
+        let mut transaction = self.begin();
+        if self.keyspace.announces_upkeep {
+            transaction.begin_announcing();
+        }
+        transaction
     }
 
     /// Frees some of the records that readers do not see. Returns false if there are none.
@@ -475,7 +491,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             {
                 break;
             }
-            let mut transaction = self.begin();
+            let mut transaction = self.begin_upkeep();
             // Other tables share the node's limit, but not this table's own.
             let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
             let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);

@@ -2,8 +2,9 @@
 //!
 //! In a table without collections an increment writes the new total, and the later total wins.
 
-use crate::encoding::{Bytes, CollectionType, PartKey, Total, as_integer};
+use crate::encoding::{Bytes, CollectionType, Decimal, PartKey, Total, as_integer};
 use crate::error::TransactionError;
+use crate::long_double::LongDouble;
 use crate::meter::LOOKUP;
 use crate::records::Collection;
 use crate::transaction::Transaction;
@@ -19,11 +20,10 @@ pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> Done<i64> {
     number.checked_add(by).ok_or(TransactionError::OutOfRange)
 }
 
-/// Returns the floating-point number `text` plus `by`. A missing text counts as 0.
-pub(crate) fn float_plus(text: Option<&[u8]>, by: f64) -> Done<f64> {
-    let number = str::from_utf8(text.unwrap_or(b"0")).ok().and_then(|it| it.parse::<f64>().ok());
-    let sum = number.filter(|it| !it.is_nan()).ok_or(TransactionError::NotAFloat)? + by;
-    if sum.is_finite() { Ok(sum) } else { Err(TransactionError::OutOfRange) }
+/// Returns the digits of the floating-point number `text` plus `by`. A missing text counts as 0.
+pub(crate) fn float_plus(text: Option<&[u8]>, by: LongDouble) -> Done<String> {
+    let sum = LongDouble::parse(text.unwrap_or(b"0")).ok_or(TransactionError::NotAFloat)? + by;
+    if sum.is_finite() { Ok(sum.digits()) } else { Err(TransactionError::OutOfRange) }
 }
 
 /// The outcome of an increment.
@@ -58,16 +58,58 @@ impl Transaction<'_> {
     /// # Errors
     ///
     /// [`TransactionError::NotAFloat`], [`TransactionError::OutOfRange`], and those of a write.
-    pub fn add_float(&mut self, key: &[u8], by: f64) -> Done<Vec<u8>> {
-        let Increased { sum, digits, expires } =
-            self.increase(key, Total::from(by), |text| float_plus(text, by))?;
-        // The last digit depends on the order in which floats are added, so readers' digits count.
-        if let Some(digits) = digits.filter(|digits| float_plus(Some(digits), 0.0).is_ok()) {
+    pub fn add_float(&mut self, key: &[u8], by: impl Into<LongDouble>) -> Done<Vec<u8>> {
+        let sum = self.string(key, |text| float_plus(text.map(Text::bytes), by.into()))??;
+        self.add_up_to(key, &sum)
+    }
+
+    /// Adds as much to the number under `key` as makes it the one with these digits. The expiry
+    /// stays. Returns the digits that readers see. After a split their last place may differ.
+    ///
+    /// # Errors
+    ///
+    /// Those of a write.
+    pub fn add_up_to(&mut self, key: &[u8], sum: &str) -> Done<Vec<u8>> {
+        let before = self.get(key)?;
+        let by = self.step_between(before.as_deref(), sum);
+        let Increased { digits, expires, .. } =
+            self.increase(key, by.unwrap_or_default(), |_| Ok(()))?;
+        if let Some(digits) = digits.filter(|it| by.is_some() && self.is_near_enough(it, sum)) {
             return Ok(digits.to_vec());
         }
-        let digits = sum.to_string().into_bytes();
-        self.put(key, &digits, expires)?;
-        Ok(digits)
+        self.put(key, sum.as_bytes(), expires)?;
+        Ok(sum.into())
+    }
+
+    /// Returns the increment that leads from the digits `before` to `after`. `None` if they are
+    /// too far apart.
+    pub(crate) fn step_between(&mut self, before: Option<&[u8]>, after: &str) -> Option<Total> {
+        let both = [before.unwrap_or(b"0"), after.as_bytes()];
+        // Readers limit an integer to 64 bits.
+        let exact = both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.whole).is_ok()));
+        self.exact_step(exact).or_else(|| {
+            let [before, after] = both.map(|it| str::from_utf8(it).ok()?.parse::<f64>().ok());
+            Some(after? - before?).filter(|by| by.is_finite()).map(Total::from)
+        })
+    }
+
+    /// Returns the exact increment from one number to another, if every node can read it.
+    pub(crate) fn exact_step(&mut self, [before, after]: [Option<Decimal>; 2]) -> Option<Total> {
+        let exact = after.filter(|_| self.start.has_level_16)? - before?;
+        self.start.needs_level_16 |= exact.fraction > 0 && self.takes_collections();
+        Some(Total { exact, part: 0.0 })
+    }
+
+    /// Returns true if an increment may stand although it has missed its result in the last place.
+    /// Setting the number instead could lose the increments of another island that does the same.
+    pub(crate) fn may_be_inexact(&self) -> bool {
+        !self.start.has_level_16 || !self.start.has_all_members
+    }
+
+    /// Returns true if an increment may stand that has led to `digits`, and was to lead to `sum`.
+    pub(crate) fn is_near_enough(&self, digits: &[u8], sum: &str) -> bool {
+        digits == sum.as_bytes()
+            || self.may_be_inexact() && float_plus(Some(digits), 0.0.into()).is_ok()
     }
 
     /// Stores an increment of the number under `key`, if the table has counters. `add` gets the

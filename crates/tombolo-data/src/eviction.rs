@@ -82,6 +82,9 @@ impl Victim {
         if is_evicted && has_lifetime {
             transaction.delete_part(PartKey::lifetime(&self.key))?;
         }
+        if is_evicted {
+            transaction.announce(b'e', "evicted", &self.key);
+        }
         Ok(is_evicted)
     }
 }

@@ -4,6 +4,7 @@ use crate::counter::{float_plus, integer_plus};
 use crate::editor::Editor;
 use crate::encoding::{CollectionType, Total};
 use crate::error::TransactionError;
+use crate::long_double::LongDouble;
 use crate::records::Member;
 use crate::transaction::Transaction;
 use std::time::SystemTime;
@@ -70,8 +71,17 @@ impl HashMut<'_, '_> {
     }
 
     /// Does for a field what [`Transaction::add_float`] does for a key.
-    pub fn add_float(&mut self, field: &[u8], by: f64) -> Done<Vec<u8>> {
-        let check = |before: Option<&Member<'_>>| float_plus(before.map(Member::value), by);
-        Ok(self.0.add(field, Total::from(by), check)?.1.to_vec())
+    pub fn add_float(&mut self, field: &[u8], by: impl Into<LongDouble>) -> Done<Vec<u8>> {
+        let before = self.0.get(field)?.map(|it| (it.value().to_vec(), it.expires));
+        let (before, expires) = before.unzip();
+        let sum = float_plus(before.as_deref(), by.into())?;
+        if let Some(by) = self.0.transaction.step_between(before.as_deref(), &sum) {
+            let ((), digits) = self.0.add(field, by, |_| Ok(()))?;
+            if self.0.transaction.is_near_enough(&digits, &sum) {
+                return Ok(digits.to_vec());
+            }
+        }
+        self.0.insert(field, sum.as_bytes(), expires.flatten())?;
+        Ok(sum.into())
     }
 }

@@ -2,8 +2,10 @@
 
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
+use crate::encoding::PartKey;
 use crate::eviction::OVERHEAD;
 use crate::keyspace::Keyspace;
+use crate::records::Due;
 use crate::rules::{Order, Rules};
 use crate::subject::Subject;
 use crate::transaction::Draft;
@@ -16,6 +18,9 @@ const MOST_FREED: usize = 4_096;
 
 /// Maximum number of steps without a write before a search for leftovers gives up.
 const ATTEMPTS: usize = 1_024;
+
+/// Number of expired collections that watchers are told of in one step.
+const TOLD: usize = 256;
 
 impl<S: Store> Writer<'_, '_, S> {
     /// Executes a request under the table's lock.
@@ -126,13 +131,25 @@ impl<S: Store> Writer<'_, '_, S> {
         }
     }
 
+    /// Does one step of telling the watchers of the values and collections that have expired.
+    /// `after` is the last collection of the step before. Returns true if there is more to do.
+    pub fn tell_expiries(&mut self, after: &mut Due) -> bool {
+        let mut due = self.records.due(Some(after), self.now, TOLD);
+        for (_, key) in &due {
+            self.table.note_expiry(&PartKey::lifetime(key).to_bytes(), self.now);
+        }
+        let has_more = due.len() == TOLD;
+        due.pop().into_iter().for_each(|last| *after = last);
+        self.table.tell_expiries(self.now) | has_more
+    }
+
     /// Does one step of folding sums, if there are any to look at.
     fn fold(&mut self) -> Upkeep {
         if !self.keyspace.folder.plan(self.table.roster(), self.table.claims()) {
             return Upkeep::default();
         }
         let leads = self.leads();
-        let mut transaction = self.begin();
+        let mut transaction = self.begin_upkeep();
         let knowledge =
             Knowledge::of(self.table, &self.keyspace.cleaner.attendance, self.keyspace.is_level_15);
         let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
@@ -170,7 +187,7 @@ impl<S: Store> Writer<'_, '_, S> {
     /// Cleans the next keys of a round. With `short`, the limits of a step that makes room, nothing
     /// waits. Returns true if it has written.
     fn clean(&mut self, short: Option<Limits>, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        let mut transaction = self.begin();
+        let mut transaction = self.begin_upkeep();
         let Keyspace { cleaner, is_level_15, .. } = self.keyspace;
         let mut knowledge = Knowledge::of(self.table, &cleaner.attendance, *is_level_15);
         knowledge.limits = short.unwrap_or(knowledge.limits);

@@ -12,6 +12,7 @@
 //! ships.
 
 mod absence;
+mod announcements;
 mod arrivals;
 mod bytes;
 mod call;
@@ -32,6 +33,7 @@ mod level15;
 mod lifetimes;
 mod list;
 mod logged;
+mod long_double;
 mod markers;
 mod members;
 mod meter;
@@ -61,6 +63,7 @@ mod watched;
 mod writes;
 mod written_keys;
 
+pub use announcements::Announcement;
 pub use arrivals::Arrivals;
 pub use call::{Call, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
@@ -71,6 +74,7 @@ pub use hash::HashMut;
 pub use keyspace::Keyspace;
 pub use list::{End, ListMut};
 pub use logged::{Entry, Misplaced, NewEntry, Position};
+pub use long_double::LongDouble;
 pub use members::Members;
 pub use meter::{Allowance, Halt, Meter, Overseer};
 pub use operation::{AtomicOp, AtomicResult, Edit, Expect, Expiry};
@@ -80,7 +84,7 @@ pub use rules::{Order, Pressure, Rules};
 pub use set::SetMut;
 pub use sorted_set::SortedSetMut;
 pub use stream::{Claimed, Consumer, Fields, Group, GroupMut, Keep, NewId, Pending};
-pub use stream::{Stream, StreamEntry, StreamMut};
+pub use stream::{Message, Producers, References, Remembering, Stream, StreamEntry, StreamMut};
 pub use subject::{Aspect, StreamPart, Subject};
 pub use transaction::{Draft, Start, Transaction};
 pub use upkeep::Upkeep;

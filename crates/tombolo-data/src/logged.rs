@@ -6,6 +6,7 @@
 //! entry is committed. The entry has the time of the round, and the writes and the answer of each
 //! request that wrote.
 
+use crate::announcements;
 use crate::call::{Call, Procedure};
 use crate::commit::Writer;
 use crate::room::Room;
@@ -52,6 +53,21 @@ enum Effect {
     Put,
     Renew,
     Delete,
+}
+
+impl<'a> Step<'a> {
+    /// Puts the writes between those of the record with their announcements.
+    fn announce(&mut self, announced: &'a [u8]) {
+        let write = |value, effect| Logged {
+            record: announcements::Announcement::RECORD,
+            value,
+            expires: None,
+            effect,
+        };
+        let puts = announcements::pieces(announced).map(|piece| write(piece, Effect::Put));
+        self.writes.splice(..0, puts);
+        self.writes.push(write(&[], Effect::Delete));
+    }
 }
 
 impl<'a> Logged<'a> {
@@ -135,13 +151,15 @@ impl NewEntry<'_> {
         let entry = &mut self.entry;
         let result = self.transaction.attempt(|transaction| {
             let answer = call.run(transaction, run)?;
-            let step = step(transaction, Some(id), &answer);
-            if step.writes.is_empty() {
+            let announced = transaction.is_announcing().then(|| transaction.take_announcements());
+            let mut step = step(transaction, Some(id), &answer);
+            if step.writes.is_empty() && announced.as_ref().is_none_or(Vec::is_empty) {
                 return Ok(Some(answer));
             }
             if !fits(room, transaction, &step) {
                 return Err(Refused::Memory);
             }
+            announced.iter().for_each(|announced| step.announce(announced));
             append(entry, &step);
             Ok(None)
         });
@@ -221,8 +239,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let knowledge = Knowledge::of(self.table, &cleaner.attendance, self.keyspace.is_level_15);
         let _ = round.transaction.attempt(|transaction| {
             cleaner.step(transaction, &knowledge, &|_| false)?;
-            let step = step(transaction, None, &[]);
+            let mut step = step(transaction, None, &[]);
             if !step.writes.is_empty() {
+                if self.keyspace.announces_upkeep && self.keyspace.has_level_16 {
+                    step.announce(&[]);
+                }
                 append(&mut round.entry, &step);
                 round.has_steps = true;
             }

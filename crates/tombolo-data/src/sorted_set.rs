@@ -1,7 +1,7 @@
 //! Sorted sets: members with a score each. The later score counts, and increments are added to it.
 
 use crate::editor::Editor;
-use crate::encoding::{CollectionType, Total};
+use crate::encoding::{CollectionType, Decimal, Total};
 use crate::error::TransactionError;
 use crate::records::Member;
 use crate::transaction::Transaction;
@@ -44,7 +44,8 @@ impl SortedSetMut<'_, '_> {
     /// Adds to the score of a member, which is 0 if the member is new. Returns the new score. A sum
     /// that is NaN is [`TransactionError::OutOfRange`].
     pub fn add(&mut self, member: &[u8], by: f64) -> Done<f64> {
-        let sum = self.score(member)?.unwrap_or(0.0) + by;
+        let before = self.score(member)?.unwrap_or(0.0);
+        let sum = before + by;
         if sum.is_nan() {
             return Err(TransactionError::OutOfRange);
         }
@@ -52,8 +53,13 @@ impl SortedSetMut<'_, '_> {
         if sum.is_infinite() {
             return self.insert(member, sum).map(|_| sum);
         }
-        let ((), score) = self.0.add(member, Total::from(by), |_| Ok(()))?;
-        Ok((*score).try_into().map_or(sum, f64::from_be_bytes))
+        let exact = self.0.transaction.exact_step([before, sum].map(Decimal::of_float));
+        let ((), score) = self.0.add(member, exact.unwrap_or(Total::from(by)), |_| Ok(()))?;
+        let score = (*score).try_into().map_or(sum, f64::from_be_bytes);
+        if score == sum || self.0.transaction.may_be_inexact() {
+            return Ok(score);
+        }
+        self.insert(member, sum).map(|_| sum)
     }
 
     /// Removes a member. Returns true if it was there.

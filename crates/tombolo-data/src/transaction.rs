@@ -38,6 +38,10 @@ pub struct Start {
     pub(crate) has_all_members: bool,
     /// True if a former member may be writing as a leader, because it was forgotten.
     pub(crate) has_forgotten: bool,
+    /// True if every node can read what level 16 of the protocol has added.
+    pub(crate) has_level_16: bool,
+    /// True once the transaction has stored something of that kind.
+    pub(crate) needs_level_16: bool,
     /// The last number that `writer` has used for a sum or a place in this table.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
@@ -65,6 +69,8 @@ impl Start {
             members: 0,
             has_all_members: false,
             has_forgotten: false,
+            has_level_16: false,
+            needs_level_16: false,
             unique: 0,
             room: None,
             few: 0,
@@ -197,7 +203,10 @@ impl<'a> Transaction<'a> {
         self.start = Start { unique: self.start.unique, seed: self.start.seed, ..start };
         self.meter = None;
         self.earned_for.clear();
-        self.writes.iter_mut().for_each(|writes| writes.is_spared = None);
+        if let Some(writes) = &mut self.writes {
+            writes.is_spared = None;
+            writes.announced = None;
+        }
     }
 
     /// Ends the transaction.

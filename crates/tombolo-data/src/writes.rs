@@ -149,6 +149,7 @@ pub(crate) struct Savepoint {
     writes: usize,
     replaced: usize,
     patches: usize,
+    announced: usize,
     bytes: usize,
 }
 
@@ -183,6 +184,8 @@ pub(crate) struct Writes {
     pub(crate) spared: usize,
     /// Number of gaps in streams that a group has passed, and will not go back to.
     pub(crate) lost_gaps: u64,
+    /// The encoded [announcements](crate::Announcement). `None` if none are kept.
+    pub(crate) announced: Option<Vec<u8>>,
 }
 
 /// A test for the records that deletes leave in place.
@@ -247,6 +250,12 @@ impl Writes {
         all.dedup();
         let all = all.into_iter().map(|at| self.records.get(at));
         all.flat_map(move |(record, write)| write.steps(record, attempt))
+    }
+
+    /// Takes out the announcements of the present attempt.
+    pub(crate) fn take_announced(&mut self) -> Vec<u8> {
+        let since = self.savepoint.announced;
+        self.announced.as_mut().map(|all| all.drain(since..).collect()).unwrap_or_default()
     }
 
     /// The keys of the collections that were written to.
@@ -450,6 +459,7 @@ impl Writes {
             writes: self.records.len(),
             replaced: self.replaced.len(),
             patches: self.patches.len(),
+            announced: self.announced.as_ref().map_or(0, Vec::len),
             bytes: self.bytes,
         };
         std::mem::replace(&mut self.savepoint, savepoint)
@@ -473,6 +483,7 @@ impl Writes {
     /// Drops the writes since the savepoint. Returns false if there were none.
     pub(crate) fn roll_back(&mut self) -> bool {
         let savepoint = self.savepoint;
+        self.take_announced();
         // Most attempts fail before their first write, and the copies of collections stay valid
         // then.
         if self.records.len() == savepoint.writes
@@ -516,6 +527,7 @@ impl Writes {
         self.patches.reset();
         self.keys = None;
         self.is_spared = None;
+        self.announced = None;
         self.scratch.reset();
         self.order.reset();
         self.serials = 0;

@@ -5,7 +5,7 @@
 //! a script ([`serve`]). So its result is the same in all of them, and on every node.
 //!
 //! Each module uses only those before it: [`protocol`], [`spec`], [`lua`], [`rdb`], the commands,
-//! the [`CommandTable`], [`acl`], the executor. The crate has no lock and no task. Time and
+//! the [`CommandTable`], [`acl`], the executor. The crate has no task. Time and
 //! randomness come from the transaction, so the simulator runs it as it ships.
 
 pub mod acl;
@@ -18,6 +18,7 @@ pub mod spec;
 mod table;
 
 pub use commands::{check_flush_mode, pong};
+pub use execute::{Announces, Errand, Manners, Ticket, Waiters, Yields, notification};
 pub use execute::{
     Answer, Call, Called, Ended, Header, Host, Message, Notes, PIPELINE_REPLIES, PROCEDURE,
     Portions, Refusal, Replies, Source, execute, serve,

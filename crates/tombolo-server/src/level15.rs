@@ -1,5 +1,5 @@
 //! Level 15 of the protocol. Its log has neither the names nor the numbers of strict tables, and
-//! its calls have no references to scripts.
+//! its calls have neither references to scripts nor manners.
 
 use tombolo::raw::RawTable;
 use tombolo::{Consistency, Node, WriteError};
@@ -14,8 +14,10 @@ pub(crate) fn is_for_the_log(node: &Node, consistency: Consistency) -> bool {
     consistency == Consistency::Strict && node.admin().logs_numbers()
 }
 
-/// Returns true if the leader may run a release that takes a reference for the text of a script.
-pub(crate) fn lacks_references(node: &Node) -> bool {
+/// Returns true if the leader may run a release that takes a reference for the text of a script,
+/// and that cannot read the manners of a call.
+#[inline]
+pub(crate) fn may_lead_at_level_15(node: &Node) -> bool {
     !node.admin().logs_numbers()
 }
 

@@ -129,6 +129,10 @@ impl Store for SimStore {
         self.shipped.hides_members(lifetime, time)
     }
 
+    fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        self.shipped.lifetime_replaced_by(key)
+    }
+
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         self.shipped.note_expiry(lifetime, time)
     }

@@ -114,7 +114,7 @@ fn hash_of_item(item: Item<'_>, position: u64) -> u64 {
             StreamItem::Group { name, last_delivered, .. } => {
                 hash_of(("group", name, last_delivered.to_string()))
             }
-            StreamItem::Consumer { .. } => 0,
+            StreamItem::Consumer { .. } | StreamItem::Producers(_) => 0,
             StreamItem::Pending { group, consumer, id, .. } => {
                 hash_of(("pending", group, consumer, id.to_string()))
             }

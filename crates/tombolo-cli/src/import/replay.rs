@@ -182,6 +182,8 @@ impl<'a> Replay<'a> {
             // The result depends on the server's locale, on its order of search, or on other keys.
             ("sort" | "georadius" | "georadiusbymember", _) => keys.pop().into_iter().collect(),
             ("geosearchstore", _) => keys.drain(..1).collect(),
+            // Redis sends a named message with its id, and a repeated one although it adds nothing.
+            ("xadd", _) if args.has_option(2, "idmp") || args.has_option(2, "idmpauto") => keys,
             // These write the count that Redis caches, or expiries that `Deadlines` cannot see.
             ("pfcount" | "pfmerge" | "restore" | "msetex" | "increx", _) => keys,
             _ if !is_numbered(database) => keys,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tombolo_redis::protocol::Command;
-use tombolo_redis::rdb::{self, Item, StreamId, StreamItem};
+use tombolo_redis::rdb::{self, Item, Message, Producers, Remembering, StreamId, StreamItem};
 
 /// Bytes of entries up to which a stream is written in one step.
 const SMALL: usize = 1 << 20;
@@ -19,6 +19,10 @@ pub(super) struct Stream {
     /// The last id, the highest deleted id, and the number of entries ever added.
     head: Option<(StreamId, StreamId, u64)>,
     groups: Vec<Group>,
+    /// The limits and the counts of the producers, if the stream has had any.
+    producers: Option<(Remembering, [u64; 2])>,
+    /// The producer, the name and the entry of each message that is remembered.
+    messages: Vec<([Vec<u8>; 2], StreamId)>,
 }
 
 struct Group {
@@ -65,6 +69,12 @@ impl Stream {
                 let consumer = consumers.and_then(|all| all.last_mut());
                 consumer.expect("a consumer precedes it").pending.push((id, delivered, deliveries));
             }
+            StreamItem::Producers(Producers { remembering, messages, counts }) => {
+                self.size += OVERHEAD * messages.len();
+                self.producers = Some((remembering, counts));
+                let owned = |it: Message<'_>| [it.producer, it.name].map(<[u8]>::to_vec);
+                self.messages = messages.iter().map(|(it, id)| (owned(*it), *id)).collect();
+            }
         }
     }
 
@@ -87,14 +97,21 @@ impl Stream {
                 }));
             }
         }
+        let messages = self.messages.iter();
+        let messages = messages.map(|([producer, name], id)| (Message { producer, name }, *id));
+        let messages = &messages.collect::<Vec<_>>();
+        items.extend(self.producers.map(|(remembering, counts)| {
+            StreamItem::Producers(Producers { remembering, messages, counts })
+        }));
         rdb::encode(&items.into_iter().map(Item::Stream).collect::<Vec<_>>())
     }
 
-    /// The ids that are pending, and whose entries were deleted or trimmed.
+    /// The ids that are pending or remembered, and whose entries were deleted or trimmed.
     fn deleted(&self) -> impl Iterator<Item = StreamId> {
         let consumers = self.groups.iter().flat_map(|group| &group.consumers);
         let pending = consumers.flat_map(|consumer| &consumer.pending).map(|(id, ..)| *id);
-        pending.filter(|id| !self.entries.contains_key(id))
+        let remembered = self.messages.iter().map(|(_, id)| *id);
+        pending.chain(remembered).filter(|id| !self.entries.contains_key(id))
     }
 
     /// Writes the entries and groups of a large stream. Only an entry that exists can be made
@@ -123,6 +140,16 @@ impl Stream {
                     send(&words)?;
                 }
             }
+        }
+        self.write_producers(key, send)
+    }
+
+    fn write_producers(&self, key: &[u8], send: Send<'_>) -> anyhow::Result<()> {
+        let Some((Remembering { seconds, messages }, _)) = self.producers else { return Ok(()) };
+        let [seconds, most] = [seconds, messages].map(|it| it.to_string().into_bytes());
+        send(&[b"XCFGSET", key, b"IDMP-DURATION", &seconds, b"IDMP-MAXSIZE", &most])?;
+        for ([producer, name], id) in &self.messages {
+            send(&[b"XIDMPRECORD", key, producer, name, id.to_string().as_bytes()])?;
         }
         Ok(())
     }

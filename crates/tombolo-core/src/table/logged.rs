@@ -60,6 +60,7 @@ impl<S: Store> Table<S> {
                 }
             };
             let entry = EntryRef { dot, stamp, mark, expires, value: change.value() };
+            self.content.tell_expiry_of(key, now);
             self.replace_logged(key, entry.value.map(|_| entry));
             self.content.replica_mut().observe(stamp);
             self.content.replica_mut().advance(Incarnation::LOG, dot.seq);

@@ -111,6 +111,18 @@ impl<S: Store> Table<S> {
         self.content.note_expiry(lifetime, time);
     }
 
+    /// Does one step of telling the watchers of the values that have expired by `time`, which
+    /// otherwise hear of that from the sweep. Returns true if there is more to do.
+    pub fn tell_expiries(&mut self, time: Millis) -> bool {
+        self.set_wall(time);
+        self.content.tell_expiries()
+    }
+
+    /// The time of the next expiry that [`Table::tell_expiries`] will tell, if that is near.
+    pub fn next_expiry(&self) -> Option<Millis> {
+        self.content.feed().next_expiry()
+    }
+
     /// Compacts the state of origins that are gone, if there are many.
     fn settle_origins(&mut self) {
         let members = self.stability.members();
@@ -211,13 +223,28 @@ mod tests {
     use crate::store::BTreeStore;
     use crate::table::Limits;
 
+    fn table(limits: Limits) -> Table<BTreeStore> {
+        let declaration = Declaration::default();
+        Table::new(Incarnation(1), BTreeStore::default(), limits, &declaration, Epochs::default())
+    }
+
+    #[test]
+    fn a_sweep_spares_a_value_that_a_slower_clock_may_still_show() {
+        let limits = Limits::default();
+        let mut table = table(limits);
+        let now = Millis(1_000);
+        let late = now.plus(limits.max_drift);
+        for (key, at) in [(b"a", now), (b"b", late)] {
+            table.write(now, key, Change::Put { value: b"v", expires: Some(at), owner: None });
+        }
+        while table.sweep(late, Sweep::All) {}
+        assert_eq!(table.len(), 1);
+    }
+
     #[test]
     fn a_round_ends_only_a_part_of_many_expired_values() {
-        let declaration = Declaration::default();
         let limits = Limits::default();
-        let me = Incarnation(1);
-        let mut table =
-            Table::new(me, BTreeStore::default(), limits, &declaration, Epochs::default());
+        let mut table = table(limits);
         let now = Millis(1_000);
         for key in 0..200u8 {
             let change = Change::Put { value: b"v", expires: Some(now), owner: None };

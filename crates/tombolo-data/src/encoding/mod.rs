@@ -8,6 +8,7 @@
 
 pub(crate) mod batch;
 mod bytes;
+mod decimal;
 mod extents;
 mod id;
 mod lifetime;
@@ -18,6 +19,7 @@ pub(crate) mod stream;
 mod sum;
 
 pub use bytes::{Bytes, as_integer, at_distance, distance, take_number};
+pub use decimal::Decimal;
 pub use extents::Extents;
 pub use id::StreamId;
 pub use lifetime::Lifetime;
@@ -273,7 +275,7 @@ mod tests {
 
     #[test]
     fn concurrent_sums_count_together() {
-        let one = Total { whole: 1, part: 0.0 };
+        let one = Total::from(1);
         let seen = Sum::default().increased(one, 1, 3);
         // One node counts on while another sets the number.
         let counted = seen.increased(one, 2, 3);

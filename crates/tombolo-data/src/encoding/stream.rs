@@ -5,6 +5,7 @@
 //! | `0`, run | [`Run`] |
 //! | `1`, group | [`Definition`] |
 //! | `2`, group, generation, run | [`Mark`] |
+//! | [`PRODUCERS`], … | the messages that producers have named, in `stream/producers.rs` |
 //! | `3`, group, consumer | [`Times`] |
 //! | `4`, group, id | [`Delivery`] |
 //! | `5`, id | [`Link`], then the fields, each behind its length |
@@ -29,6 +30,9 @@ pub(crate) enum Section {
 
 /// The first byte of the name of an entry. Its id follows.
 pub const STREAM_ENTRY: u8 = Section::Entries as u8;
+
+/// The beginning of the names of the records on producers. They lie behind the marks of all groups.
+pub(crate) const PRODUCERS: [u8; 5] = [Section::Marks as u8, 0xff, 0xff, 0xff, 0xff];
 
 impl Section {
     /// Returns true if the record with this name is in the section.
@@ -73,7 +77,8 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
 /// Returns the number under which a store files a record of a stream in a second index. That of a
 /// pending entry stands for its consumer; other records have none.
 pub fn stream_filing(name: &[u8], value: &[u8]) -> Option<u64> {
-    Section::Deliveries.has(name).then(|| filing_of(decode::<Delivery<'_>>(value).consumer))
+    let delivery = Section::Deliveries.has(name).then(|| decode::<Delivery<'_>>(value))?;
+    (!delivery.is_released()).then(|| filing_of(delivery.consumer))
 }
 
 pub(crate) fn filing_of(consumer: &[u8]) -> u64 {
@@ -103,7 +108,8 @@ pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8
     if Section::Runs.has(name) {
         copy.1 = encode(&Run { is_set: false, ..decode(value) }, Vec::new());
     }
-    change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || Section::Marks.has(name)));
+    let is_mark = Section::Marks.has(name) && !name.starts_with(&PRODUCERS);
+    change(copy.0.last_chunk_mut().filter(|_| Section::Runs.has(name) || is_mark));
     // The value of a run begins with its writer, and that of an entry with its run.
     let begins_with_id = Section::Runs.has(name) || Section::Entries.has(name);
     change(copy.1.first_chunk_mut().filter(|_| begins_with_id));
@@ -247,7 +253,16 @@ pub(crate) struct Delivery<'a> {
 impl Delivery<'_> {
     /// Returns the delivery, with its time passed through `convert`.
     pub(crate) fn converted(self, convert: impl Fn(Millis) -> Millis) -> Self {
-        Delivery { time: convert(Millis(self.time)).0, ..self }
+        if self.is_released() {
+            self
+        } else {
+            Delivery { time: convert(Millis(self.time)).0, ..self }
+        }
+    }
+
+    /// Returns true if the consumer has given the entry back.
+    fn is_released(self) -> bool {
+        self.consumer.is_empty() && self.time == 0
     }
 }
 

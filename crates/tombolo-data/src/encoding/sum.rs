@@ -7,31 +7,35 @@
 //!
 //! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
 
-use super::{Bytes, CollectionType, at_distance, distance, take_number};
+use super::{Bytes, CollectionType, Decimal, at_distance, distance, take_number};
 use std::ops::{Add, Sub};
 use tombolo_core::{EntryRef, Incarnation};
 
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 24;
 
-/// A sum of increments: an integer part and a floating-point part.
+/// The first half of a fraction's places counts in this unit.
+const HALF: u128 = 10_u128.pow(18);
+
+/// A sum of increments: an exact part and a floating-point part.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Total {
-    /// Sum of the integer increments.
-    pub whole: i128,
-    /// Sum of the floating-point increments.
+    /// Sum of the exact increments.
+    pub exact: Decimal,
+    /// Sum of the others: those beyond the range of a [`Decimal`], and fractions at level 15.
     pub part: f64,
 }
 
 impl From<i64> for Total {
+    #[inline]
     fn from(whole: i64) -> Total {
-        Total { whole: whole.into(), part: 0.0 }
+        Total { exact: i128::from(whole).into(), part: 0.0 }
     }
 }
 
 impl From<f64> for Total {
     fn from(part: f64) -> Total {
-        Total { whole: 0, part }
+        Total { exact: Decimal::default(), part }
     }
 }
 
@@ -42,13 +46,16 @@ impl Total {
         let text = base.unwrap_or(b"0");
         let number = || str::from_utf8(text).ok();
         let whole = base.map_or(Some(0), |_| number()?.parse::<i64>().ok());
-        if let Some(whole) = whole.filter(|_| self.part == 0.0) {
-            let sum = i128::from(whole).saturating_add(self.whole);
+        if let Some(whole) = whole.filter(|_| self.part == 0.0 && self.exact.fraction == 0) {
+            let sum = i128::from(whole).saturating_add(self.exact.whole);
             return Bytes::digits(sum.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
+        }
+        if let Some(number) = Decimal::parse(text).filter(|_| self.part == 0.0) {
+            return (number + self.exact).to_string().into_bytes().into();
         }
         match number().and_then(|text| text.parse::<f64>().ok()) {
             Some(number) => {
-                (number + self.whole as f64 + self.part).to_string().into_bytes().into()
+                (number + self.exact.to_float() + self.part).to_string().into_bytes().into()
             }
             None => Bytes::copied(text),
         }
@@ -60,25 +67,30 @@ impl Total {
             return self.added_to(base);
         }
         let score = base.and_then(|value| value.try_into().ok()).map_or(0.0, f64::from_be_bytes);
-        Bytes::copied(&finite(score + (self.whole as f64 + self.part)).to_be_bytes())
+        let is_exact = self.part == 0.0 && self.exact != Decimal::default();
+        let sum = match is_exact.then(|| Decimal::of_float(score)).flatten() {
+            Some(score) => (score + self.exact).to_float(),
+            None => finite(score + (self.exact.to_float() + self.part)),
+        };
+        Bytes::copied(&sum.to_be_bytes())
     }
 }
 
 impl Add for Total {
     type Output = Total;
 
+    #[inline]
     fn add(self, other: Total) -> Total {
-        let whole = self.whole.saturating_add(other.whole);
-        Total { whole, part: finite(self.part + other.part) }
+        Total { exact: self.exact + other.exact, part: finite(self.part + other.part) }
     }
 }
 
 impl Sub for Total {
     type Output = Total;
 
+    #[inline]
     fn sub(self, other: Total) -> Total {
-        let whole = self.whole.saturating_sub(other.whole);
-        Total { whole, part: finite(self.part - other.part) }
+        Total { exact: self.exact - other.exact, part: finite(self.part - other.part) }
     }
 }
 
@@ -113,7 +125,7 @@ impl Versioned {
     /// The numbers of its encoding.
     #[inline]
     fn numbers(self) -> [u64; 4] {
-        let Total { whole, part } = self.total;
+        let Total { exact: Decimal { whole, .. }, part } = self.total;
         [self.version, (whole >> 64) as u64, whole as u64, part.to_bits()]
     }
 
@@ -132,6 +144,7 @@ impl Sum {
     /// Parses the value of a record. Returns `None` if the value is not a sum.
     #[inline]
     pub fn parse(value: &[u8]) -> Option<Sum> {
+        let (value, fractions) = split_fractions(value)?;
         let (members, rest) = value.split_first_chunk()?;
         let members = u16::from_be_bytes(*members);
         let (parts, folds) = rest.as_chunks();
@@ -147,7 +160,13 @@ impl Sum {
             [latest, reset] => (read(*latest), read(*reset)),
             _ => return None,
         };
-        Some(Sum { latest, reset, folded, folds, members })
+        let mut sum = Sum { latest, reset, folded, folds, members };
+        for (it, bytes) in
+            [&mut sum.latest, &mut sum.reset, &mut sum.folded].iter_mut().zip(fractions)
+        {
+            it.total.exact = Decimal::new(it.total.exact.whole, u128::from_be_bytes(*bytes));
+        }
+        Some(sum)
     }
 
     /// Returns the increments in the value of a sum's record that no reset has seen.
@@ -197,12 +216,16 @@ impl Sum {
             write(self.folded, &mut bytes);
             bytes.extend(&self.folds.to_be_bytes());
         }
+        let fractions = [self.latest, self.reset, self.folded].map(|it| it.total.exact.fraction);
+        let count = fractions.iter().rposition(|it| *it > 0).map_or(0, |last| last + 1);
+        write_fractions(fractions[..count].iter().copied(), &mut bytes);
         bytes
     }
 
     /// Returns a short form of the value of a record, for a sum whose versions are close to `near`.
     /// `None` if the value has none.
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
+        let (value, fractions) = split_fractions(value)?;
         let (members, rest) = value.split_first_chunk()?;
         let (totals, folds) = rest.as_chunks();
         (matches!(totals.len(), 1..4) && matches!(folds.len(), 0 | 4)).then_some(())?;
@@ -211,7 +234,7 @@ impl Sum {
         packed
             .push_number(members << 3 | (totals.len() as u64) << 1 | u64::from(!folds.is_empty()));
         for Versioned { version, total } in totals.iter().copied().map(read) {
-            let whole = distance(i64::try_from(total.whole).ok()?.cast_unsigned(), 0);
+            let whole = distance(i64::try_from(total.exact.whole).ok()?.cast_unsigned(), 0);
             let has_part = total.part.to_bits() != 0;
             packed.push_number(distance(version, near));
             packed.push_number(whole.checked_mul(2)? | u64::from(has_part));
@@ -224,6 +247,11 @@ impl Sum {
             .try_into()
             .into_iter()
             .for_each(|it| packed.push_number(u32::from_be_bytes(it).into()));
+        for fraction in fractions.iter().copied().map(u128::from_be_bytes) {
+            // The later half of the places is mostly 0.
+            packed.push_number((fraction / HALF).try_into().ok()?);
+            packed.push_number((fraction % HALF) as u64);
+        }
         Some(packed)
     }
 
@@ -234,14 +262,19 @@ impl Sum {
             let version = at_distance(take_number(&mut packed), near);
             let whole = take_number(&mut packed);
             let part = if whole & 1 == 1 { take_number(&mut packed).swap_bytes() } else { 0 };
-            let whole = at_distance(whole >> 1, 0).cast_signed().into();
-            Versioned { version, total: Total { whole, part: f64::from_bits(part) } }
+            let exact = i128::from(at_distance(whole >> 1, 0).cast_signed()).into();
+            Versioned { version, total: Total { exact, part: f64::from_bits(part) } }
         };
         let mut value = total().after((head >> 3) as u16);
         (1..head >> 1 & 3).for_each(|_| write(total(), &mut value));
         if head & 1 == 1 {
             value.extend(&(take_number(&mut packed) as u32).to_be_bytes());
         }
+        let fractions = std::iter::from_fn(|| {
+            let first = (!packed.is_empty()).then(|| u128::from(take_number(&mut packed)))?;
+            Some(first * HALF + u128::from(take_number(&mut packed)))
+        });
+        write_fractions(fractions, &mut value);
         value
     }
 
@@ -318,8 +351,28 @@ fn read(bytes: [u8; 32]) -> Versioned {
     let (whole, part) = rest.split_at(16);
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap_or_default());
     let whole = i128::from_be_bytes(whole.try_into().unwrap_or_default());
-    let total = Total { whole, part: f64::from_bits(number(part)) };
+    let total = Total { exact: whole.into(), part: f64::from_bits(number(part)) };
     Versioned { version: number(version), total }
+}
+
+/// Splits the value of a record into the encoding of level 15, and the fractions of its totals. A
+/// value with fractions ends with their number, so its length is odd.
+#[inline]
+fn split_fractions(value: &[u8]) -> Option<(&[u8], &[[u8; 16]])> {
+    if value.len().is_multiple_of(2) {
+        return Some((value, &[]));
+    }
+    let (count @ 1..=3, rest) = value.split_last()? else { return None };
+    let (value, fractions) = rest.split_at(rest.len().checked_sub(16 * usize::from(*count))?);
+    Some((value, fractions.as_chunks().0))
+}
+
+#[inline]
+fn write_fractions(fractions: impl Iterator<Item = u128>, bytes: &mut Bytes<'_>) {
+    let count = fractions.map(|it| bytes.extend(&it.to_be_bytes())).fold(0, |count, ()| count + 1);
+    if count > 0 {
+        bytes.extend(&[count]);
+    }
 }
 
 fn write(value: Versioned, bytes: &mut Bytes<'_>) {
@@ -330,15 +383,16 @@ fn write(value: Versioned, bytes: &mut Bytes<'_>) {
 mod tests {
     use super::*;
 
-    const ONE: Total = Total { whole: 1, part: 0.0 };
+    const ONE: Total = Total { exact: Decimal { whole: 1, fraction: 0 }, part: 0.0 };
 
     fn whole(sum: Sum) -> Option<i128> {
-        sum.total().map(|total| total.whole)
+        sum.total().map(|total| total.exact.whole)
     }
 
     #[test]
     fn values_are_read_as_they_are_written() {
-        let sum = Sum::default().increased(Total { whole: -5, part: 0.5 }, 3, 3);
+        let exact = Decimal::parse(b"-4.0000000000000000000025").unwrap();
+        let sum = Sum::default().increased(Total { exact, part: 0.5 }, 3, 3);
         let reopened = sum.reset().increased(ONE, 4, 3);
         for sum in [sum, sum.reset(), reopened, sum.sealed(2), reopened.sealed(2).folded(ONE)] {
             assert_eq!(Sum::parse(&sum.to_bytes()), Some(sum));

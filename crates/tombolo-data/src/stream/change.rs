@@ -212,9 +212,17 @@ impl StreamMut<'_, '_> {
         }
         let stream = self.stream()?;
         let count = roughly.map_or(excess, |most| self.start_of_batch(&stream, excess.min(most)));
-        for entry in stream.records.range(stream.entry_ranks()).take(count) {
-            self.editor.remove_known(entry.name())?;
-            self.head.trimmed = self.head.trimmed.max(StreamId::ending(entry.name()));
+        let first = stream.records.range(stream.entry_ranks()).take(count);
+        self.remove_trimmed(first.map(|entry| StreamId::ending(entry.name())))
+    }
+
+    /// Removes entries that the last read has shown. Returns their number.
+    pub(super) fn remove_trimmed(&mut self, ids: impl Iterator<Item = StreamId>) -> Done<usize> {
+        let mut count = 0;
+        for id in ids {
+            self.editor.remove_known(&entry_name(id))?;
+            self.head.trimmed = self.head.trimmed.max(id);
+            count += 1;
         }
         if count > 0 {
             self.len -= count;

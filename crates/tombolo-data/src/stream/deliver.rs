@@ -217,9 +217,9 @@ impl GroupMut<'_, '_, '_> {
             if claimed + missing.len() == count {
                 break;
             }
-            let Some(Pending { id, delivered, deliveries, .. }) = later.next() else { break };
+            let Some(pending @ Pending { id, deliveries, .. }) = later.next() else { break };
             match stream.get(id) {
-                Some(entry) if now.saturating_sub(delivered) >= idle => {
+                Some(entry) if pending.is_idle(now, idle) => {
                     let deliveries = deliveries.saturating_add(is_delivery.into());
                     self.set_pending(Pending { id, consumer, delivered: now, deliveries })?;
                     see(entry);
@@ -233,6 +233,36 @@ impl GroupMut<'_, '_, '_> {
         Ok(Claimed { next: later.next().map_or(StreamId::MIN, |pending| pending.id), missing })
     }
 
+    /// Delivers to `consumer` up to `count` entries that are [idle](Pending::is_idle), the one that
+    /// has waited longest first. `see` gets each with its delivery before. Returns their number.
+    ///
+    /// Looks at all pending entries of the group.
+    pub fn deliver_idle(
+        &mut self,
+        consumer: &[u8],
+        idle: u64,
+        count: usize,
+        mut see: impl FnMut(StreamEntry<'_>, Pending<'_>),
+    ) -> Done<usize> {
+        let stream = self.stream()?;
+        let group = stream.group(self.name).ok_or(TransactionError::NoGroup)?;
+        let now = self.now();
+        let all = group.pending(StreamId::MIN..=StreamId::MAX);
+        let mut all: Vec<_> = all.filter(|it| it.is_idle(now, idle)).collect();
+        all.sort_by_key(|pending| pending.delivered);
+        let mut delivered = 0;
+        for (entry, before) in
+            all.iter().filter_map(|it| Some((stream.get(it.id)?, *it))).take(count)
+        {
+            let deliveries = before.deliveries.saturating_add(1);
+            self.set_pending(Pending { id: entry.id, consumer, delivered: now, deliveries })?;
+            see(entry, before);
+            delivered += 1;
+        }
+        self.note_attempt(consumer, delivered > 0)?;
+        Ok(delivered)
+    }
+
     /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
     /// Returns true if it has ended one.
     pub fn drop_missing(&mut self, id: StreamId) -> Done<bool> {
@@ -244,16 +274,20 @@ impl GroupMut<'_, '_, '_> {
         self.stream.editor.remove(&Section::Deliveries.name_in(self.name, &id.to_bytes()))
     }
 
-    /// Returns the time of a pending entry's last delivery, and the number of its deliveries.
-    pub fn last_delivery(&mut self, id: StreamId) -> Done<Option<(u64, u64)>> {
+    /// Calls `look` with the last delivery of an entry, if it is pending.
+    pub fn last_delivery<R>(
+        &mut self,
+        id: StreamId,
+        look: impl FnOnce(Pending<'_>) -> R,
+    ) -> Done<Option<R>> {
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
-        let pending = self.stream.editor.get(&name)?.map(Pending::of);
-        Ok(pending.map(|it| (it.delivered, it.deliveries)))
+        Ok(self.stream.editor.get(&name)?.map(Pending::of).map(look))
     }
 
     /// Makes an entry pending, in place of an earlier delivery. Does not create the consumer.
     pub fn set_pending(&mut self, pending: Pending<'_>) -> Done {
-        let Pending { id, consumer, delivered: time, deliveries: count } = pending;
+        let Pending { id, consumer, delivered: time, deliveries } = pending;
+        let count = deliveries.min(Pending::MOST_DELIVERIES);
         let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
         let stored = Delivery { consumer, time, count }.converted(|at| self.to_table(at));
         self.stream.put(&name, &stored)

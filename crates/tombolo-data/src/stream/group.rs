@@ -44,6 +44,25 @@ pub struct Pending<'a> {
 }
 
 impl<'a> Pending<'a> {
+    /// The number of deliveries from which no more are counted.
+    pub const MOST_DELIVERIES: u64 = i64::MAX as u64;
+
+    /// An entry that its consumer has given back. Any other may claim it at once.
+    pub fn released(id: StreamId, deliveries: u64) -> Pending<'static> {
+        Pending { id, consumer: &[], delivered: 0, deliveries }
+    }
+
+    /// Returns true if the entry is [released](Pending::released).
+    pub fn is_released(&self) -> bool {
+        self.consumer.is_empty() && self.delivered == 0
+    }
+
+    /// Returns true if the entry is released, or was delivered `idle` milliseconds before `now` or
+    /// earlier.
+    pub fn is_idle(&self, now: u64, idle: u64) -> bool {
+        self.is_released() || now.saturating_sub(self.delivered) >= idle
+    }
+
     pub(super) fn of(record: Member<'a>) -> Pending<'a> {
         let stored: Delivery<'_> = decode(record.stored_value());
         let Delivery { consumer, time, count } =
@@ -172,6 +191,16 @@ impl<'s> Group<'s> {
             Some(self.stream.along(id, ahead).find(|entry| entry.run == id)?.id)
         });
         next.min()
+    }
+
+    /// Returns true if the group has yet to deliver the entry `id`, or waits for its
+    /// acknowledgement.
+    pub fn needs(&self, id: StreamId) -> bool {
+        // After a split, entries below the last delivered one may still be waiting.
+        let is_ahead = self.stream.get(id).map_or(id > self.progress.delivered, |entry| {
+            id > self.mark(entry.run).map_or(self.floor, |mark| mark.passed.max(self.floor))
+        });
+        is_ahead || self.pending_at(id).is_some()
     }
 
     /// Number of the entries ever added that the group has read, if that can be told.

@@ -8,9 +8,13 @@ mod change;
 mod deliver;
 mod gaps;
 mod group;
+mod producers;
 mod read;
+mod references;
 
 pub use change::{Keep, NewId, StreamMut};
 pub use deliver::{Claimed, GroupMut};
 pub use group::{Consumer, Group, Pending};
+pub use producers::{Message, Producers, Remembering};
 pub use read::{Fields, Stream, StreamEntry};
+pub use references::References;

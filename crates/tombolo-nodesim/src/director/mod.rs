@@ -86,6 +86,7 @@ async fn direct(plan: Plan, outside: &'static Process) {
     clients.extend(cluster.plan.has_ballast.then(|| spawn_local(work::ballast(cluster))));
     clients.push(spawn_local(work::listening::subscribers(cluster)));
     clients.push(spawn_local(work::listening::caches(cluster)));
+    clients.push(spawn_local(work::programs::programs(cluster)));
     for node in cluster.members() {
         spawn_local(work::late_reader(cluster, node));
     }

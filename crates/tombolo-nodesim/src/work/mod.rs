@@ -5,6 +5,7 @@ mod ledger;
 pub mod listening;
 pub mod lock;
 mod merging;
+pub mod programs;
 mod queue;
 
 use crate::client::{self, BOUND, Client, Miss, Outcome, field, text};

@@ -293,6 +293,9 @@ fn pfadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
             changed
         }
     };
+    if changed {
+        at.announce(b'$', "pfadd", key);
+    }
     reply.integer(changed.into());
     Ok(())
 }
@@ -323,6 +326,7 @@ fn pfmerge(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done 
     let expires = registers(at, args.at(1))?.and_then(|(_, expires)| expires);
     let all = merged(at, args.from(1))?;
     at.put(args.at(1), &all.to_bytes(), expires)?;
+    at.announce(b'$', "pfadd", args.at(1));
     reply.ok();
     Ok(())
 }

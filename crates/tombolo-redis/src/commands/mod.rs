@@ -1,6 +1,8 @@
 //! The commands on data. Each group is a file or a folder, and begins with its rows.
 //!
 //! A command parses its arguments, calls the operations of [`tombolo_data`], and writes its reply.
+//! It [announces](tombolo_data::Transaction::announce) what it has changed, by the class and the
+//! name that Redis has for that. `overwritten` stands before the event of a whole new value.
 //! It may fail at any point: the executor then undoes its writes and removes its reply.
 
 mod arguments;
@@ -26,6 +28,7 @@ mod waits;
 pub(crate) use arguments::parse_database;
 pub use connection::pong;
 pub use server::check_flush_mode;
+pub(crate) use waits::supply;
 
 use crate::spec::{Group, Spec};
 

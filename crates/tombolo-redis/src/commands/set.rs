@@ -62,6 +62,9 @@ fn sadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     for member in args.from(2) {
         new += usize::from(set.insert(member)?);
     }
+    if new > 0 {
+        at.announce(b's', "sadd", args.at(1));
+    }
     reply.count(new);
     Ok(())
 }
@@ -71,6 +74,9 @@ fn srem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut gone = 0;
     for member in args.from(2) {
         gone += usize::from(set.remove(member)?);
+    }
+    if gone > 0 {
+        at.announce(b's', "srem", args.at(1));
     }
     reply.count(gone);
     Ok(())
@@ -115,7 +121,10 @@ fn smove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let moves = source.get(member).is_some();
     if moves && from != to {
         at.set_mut(from)?.remove(member)?;
-        at.set_mut(to)?.insert(member)?;
+        at.announce(b's', "srem", from);
+        if at.set_mut(to)?.insert(member)? {
+            at.announce(b's', "sadd", to);
+        }
     }
     reply.integer(moves.into());
     Ok(())
@@ -135,9 +144,12 @@ fn spop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
         None => {}
     }
     let mut set = at.set_mut(key)?;
-    for member in chosen {
+    for member in &chosen {
         reply.bulk(member.name());
         set.remove(member.name())?;
+    }
+    if !chosen.is_empty() {
+        at.announce(b's', "spop", key);
     }
     Ok(())
 }
@@ -244,6 +256,8 @@ fn combine_and_store(
     for member in &members {
         set.insert(member)?;
     }
+    at.announce(b'o', "overwritten", key);
+    at.announce(b's', &args.name(), key);
     reply.count(members.len());
     Ok(())
 }

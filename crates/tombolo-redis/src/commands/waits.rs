@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use tombolo_data::{Transaction, Value};
+use tombolo_data::{Stream, StreamId, Transaction, Value};
 
 use crate::{
     commands::arguments::parse_keys,
@@ -51,9 +51,29 @@ fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static
     let timeout = Duration::try_from_secs_f64(seconds).map_err(|_| Failure::other(text))?;
     // As in Redis, a timeout of 0 means waiting for ever.
     let timeout = Some(timeout).filter(|timeout| !timeout.is_zero());
-    Ok(Some(Wait { keys, timeout, line: Some(&[]), may_succeed: has_elements, pin: None }))
+    Ok(Some(Wait {
+        keys,
+        timeout,
+        line: Some(&[]),
+        takes_over: false,
+        may_succeed: has_elements,
+        pin: None,
+    }))
 }
 
 fn has_elements(at: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize>) -> bool {
     keys.any(|key| at.value(args.at(key), |it| matches!(it, Value::List(_) | Value::SortedSet(_))))
+}
+
+/// Counts the elements under `key` for the clients of a line, up to `most`.
+pub(crate) fn supply(at: &mut Transaction<'_>, key: &[u8], line: &[u8], most: usize) -> usize {
+    at.value(key, |value| match value {
+        Value::List(members) | Value::SortedSet(members) => members.len().min(most),
+        Value::Stream(records) => {
+            let stream = Stream::from(records);
+            let next = stream.group(line).and_then(|group| group.next_id());
+            next.map_or(0, |id| stream.range(id..=StreamId::MAX).take(most).count())
+        }
+        _ => 0,
+    })
 }

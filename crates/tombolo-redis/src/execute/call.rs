@@ -23,8 +23,7 @@ pub struct Call(Reply);
 impl Call {
     /// Begins a call without commands.
     pub fn new(header: &Header<'_>) -> Call {
-        let bytes = postcard::to_extend(header, Vec::with_capacity(256));
-        Call(Reply::after(bytes.expect("a vector takes any bytes")))
+        Call(Reply::after(header.encode(Vec::with_capacity(256))))
     }
 
     /// Adds a command.
@@ -63,7 +62,7 @@ impl Call {
 /// and before a command or EXEC that needs a call of its own. The other commands have not run. If
 /// none has, the answer is the failure of the first.
 pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) -> Vec<u8> {
-    let Ok((header, commands)) = postcard::take_from_bytes::<Header<'_>>(call) else {
+    let Some((header, commands)) = Header::decode(call) else {
         let text = "ERR the leader cannot read the request; run one version on all nodes";
         return Trailer::Failed(text.to_owned()).append_to(Vec::new());
     };
@@ -80,7 +79,11 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) ->
     let Serving { executor, reply, lengths, .. } = serving;
     drop(executor);
     match stopped.err().flatten().filter(|_| lengths.is_empty()) {
-        None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
+        None => match notes.rank {
+            Some(rank) => Trailer::Waiting(lengths, notes, rank).append_to(reply.into_bytes()),
+            None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
+        },
+        Some(Failure::Behind) => Trailer::Behind.append_to(Vec::new()),
         Some(Failure::Elsewhere(number)) => Trailer::Elsewhere(number).append_to(Vec::new()),
         Some(Failure::Long) => Trailer::Long.append_to(Vec::new()),
         Some(failure) => Trailer::Failed(failure.to_string()).append_to(Vec::new()),
@@ -127,7 +130,7 @@ impl Serving<'_> {
         let count = self.lengths.len();
         let noted = self.executor.notes.mark();
         self.executor.is_exec = is_exec;
-        self.executor.has_begun = false;
+        self.executor.begin_step();
         self.may_write = false;
         let done = transaction.attempt(|at| {
             let executed = run(self, at);
@@ -215,6 +218,7 @@ mod tests {
             time_limit: Some(Duration::from_millis(1_500)),
             execs: vec![5..6, 7..8],
             sources: vec![Source { name: b"name", text: b"text", only_reads: true }],
+            ..Header::default()
         };
         assert_frozen("redis-call", Call::new(&header).bytes());
         let notes = Notes {
@@ -225,6 +229,7 @@ mod tests {
             ran: vec![("get".into(), 6)],
             read: vec![vec![7]],
             messages: vec![Message { is_shard: true, channel: vec![8], payload: vec![9] }],
+            rank: None,
         };
         let done = Trailer::Done(vec![5], notes);
         for trailer in [done, Trailer::Elsewhere(1), Trailer::Long, Trailer::Failed("no".into())] {

@@ -1,18 +1,23 @@
 //! Execution of one command, which may be a script that executes others.
 
+use std::collections::BTreeMap;
+
 use tombolo_data::{Halt, Meter, Transaction};
 
 use super::{
+    events::{Before, notification},
     header::{Header, Source},
     host::Host,
+    manners::{Announces, Ticket, Yields},
     notes::{Called, Mark, Message, Notes, Refusal},
+    waiters::{Ahead, Waiters},
 };
 use crate::{
     acl::{Denied, Request, User},
-    commands::{parse_database, pong},
+    commands::{parse_database, pong, supply},
     lua::{self, Ask, Script, Text},
     protocol::{Args, Failure, Reply, parse_i64},
-    spec::{Done, Executed, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
+    spec::{Done, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
 };
 
 /// Maximum number of refusals that one execution notes.
@@ -74,7 +79,12 @@ pub(super) struct Executor<'e> {
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
     /// True once a command of the present transaction has accessed the table.
-    pub(super) has_begun: bool,
+    has_begun: bool,
+    /// The ticket of the first command, until that has run.
+    ticket: Option<Ticket>,
+    /// For the keys with waiters that the present command or EXEC has met: the lines that had an
+    /// element to serve at that moment, each with true if there were more elements than waiters.
+    owed: BTreeMap<Vec<u8>, Vec<(Vec<u8>, bool)>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
     /// True while the commands are those of a script.
@@ -103,11 +113,19 @@ impl<'e> Executor<'e> {
             user,
             selected,
             has_begun: false,
+            ticket: header.manners.ticket,
+            owed: BTreeMap::new(),
             is_exec: false,
             is_script: false,
             shown,
             noted: 0,
         }
+    }
+
+    /// Begins the next command of a pipeline, or the next EXEC.
+    pub(super) fn begin_step(&mut self) {
+        self.has_begun = false;
+        self.owed.clear();
     }
 
     /// Finds the row of a command of a call, and checks that the command may run.
@@ -155,9 +173,11 @@ impl<'e> Executor<'e> {
         let done = transaction.attempt(|transaction| {
             transaction.meter().inspect(|meter| meter.earn(COMMAND + args.len(), args.size()));
             let charged = transaction.charge(WORD * args.len() as u64, args.size());
-            let called = charged
-                .map_err(Failure::from)
-                .and_then(|()| self.call(transaction, spec, args, reply));
+            let called =
+                charged.map_err(Failure::from).and_then(|()| match self.has_manners(spec) {
+                    true => self.call_with_manners(transaction, spec, args, reply),
+                    false => self.call(transaction, spec, args, reply),
+                });
             // After a halt the command has read too little, whatever it makes of that.
             let executed = halt_of(transaction).map_or(called, Err)?;
             // Undo the writes, or the client would lose the elements that the command has removed.
@@ -179,6 +199,97 @@ impl<'e> Executor<'e> {
         done
     }
 
+    /// Returns true if a command has more to do than to run.
+    #[inline]
+    fn has_manners(&self, spec: &Spec) -> bool {
+        spec.has(WRITE)
+            && (self.header.manners.announces != Announces::Effects
+                || self.ticket.is_some()
+                || self.host.waiters.is_some_and(Waiters::has_any))
+    }
+
+    /// Runs a write in its turn, and announces it.
+    #[inline(never)]
+    fn call_with_manners(
+        &mut self,
+        at: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        reply: &mut Reply,
+    ) -> Result<Executed, Failure> {
+        let ticket = self.ticket.take();
+        let manners = self.header.manners;
+        if manners.announces != Announces::Effects {
+            at.begin_announcing();
+        }
+        // The commands of a script pass here one by one.
+        if let Run::Script(_) = spec.run {
+            return self.call(at, spec, args, reply);
+        }
+        let before = at.is_announcing().then(|| Before::of(at, spec.keys_of(args)));
+        let executed = match self.has_turn(at, spec, args, ticket)? {
+            true => self.call(at, spec, args, reply),
+            false => Ok(Executed::Nothing),
+        };
+        before.filter(|_| executed.is_ok()).into_iter().for_each(|it| it.complete(at, &manners));
+        let Some((waiters, ticket)) = self.host.waiters.zip(ticket) else { return executed };
+        match (&executed, spec.wait(args)) {
+            (Ok(Executed::Nothing), Ok(Some(wait))) => {
+                let keys = wait.keys.map(|at| args.at(at).to_vec()).collect();
+                let line = wait.line.unwrap_or_default().to_vec();
+                let table = self.header.manners.table;
+                self.notes.rank = Some(waiters.join(table, ticket, keys, line, at.now()));
+            }
+            _ => waiters.leave(ticket.id),
+        }
+        executed
+    }
+
+    /// Returns true if a write may run, and false if it has to wait in line with its ticket.
+    ///
+    /// A command does not join a line that has an element for everybody. Otherwise the line would
+    /// never end, and would serve one client after the other however long the queue is.
+    fn has_turn(
+        &mut self,
+        at: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        ticket: Option<Ticket>,
+    ) -> Result<bool, Failure> {
+        let yields = self.header.manners.yields;
+        let table = self.header.manners.table;
+        let waiters = self.host.waiters.filter(|it| yields != Yields::ToNobody && it.has_any());
+        let Some(waiters) = waiters else { return Ok(true) };
+        let line = spec.line(args);
+        // These may replace or end the whole key.
+        let takes_all = matches!(spec.group, Group::Generic | Group::String);
+        // An EXEC or a script may take what it has added itself.
+        let looks = yields == Yields::ToAll
+            && (takes_all || line.is_some() || self.is_exec || self.is_script);
+        for key in spec.keys_of(args) {
+            let ahead: Ahead =
+                waiters.ahead((table, key), ticket, at.now()).ok_or(Failure::Behind)?;
+            if !looks || ahead.is_empty() {
+                continue;
+            }
+            let owed = self.owed.entry(key.to_vec()).or_insert_with(|| {
+                let with_supply = ahead.into_iter().filter_map(|(name, waiting)| {
+                    let supply = supply(at, key, &name, waiting + 1);
+                    (supply > 0).then_some((name, supply > waiting))
+                });
+                with_supply.collect()
+            });
+            if let Some((line, is_ample)) =
+                owed.iter().find(|(name, _)| takes_all || Some(&name[..]) == line)
+            {
+                waiters.await_first((table, key), line, at.now());
+                let may_join = ticket.is_some_and(|it| it.rank.is_some() || !is_ample);
+                return if may_join { Ok(false) } else { Err(Failure::Behind) };
+            }
+        }
+        Ok(true)
+    }
+
     #[inline]
     fn call(
         &mut self,
@@ -195,7 +306,7 @@ impl<'e> Executor<'e> {
                 }
                 let before = transaction.hits_and_misses();
                 run(transaction, args, reply)?;
-                self.note_lookups(transaction, spec, before);
+                self.note_lookups(transaction, spec, args, before);
             }
             Run::Pop(pop) => {
                 // As in Redis, a bad timeout is an error even if there is an element.
@@ -203,7 +314,7 @@ impl<'e> Executor<'e> {
                 self.has_begun = true;
                 let before = transaction.hits_and_misses();
                 let executed = (pop.run)(transaction, args, reply)?;
-                self.note_lookups(transaction, spec, before);
+                self.note_lookups(transaction, spec, args, before);
                 return Ok(executed);
             }
             Run::Script(kind) => self.script(transaction, kind, spec, args, reply)?,
@@ -221,12 +332,39 @@ impl<'e> Executor<'e> {
 
     /// Notes the hits and misses of a reading command, which began with the counts `before`.
     #[inline]
-    fn note_lookups(&mut self, transaction: &Transaction<'_>, spec: &Spec, before: (u64, u64)) {
+    fn note_lookups(
+        &mut self,
+        transaction: &mut Transaction<'_>,
+        spec: &Spec,
+        args: Args<'_>,
+        before: (u64, u64),
+    ) {
         if spec.has(READ) && spec.has_keys() {
             let after = transaction.hits_and_misses();
             self.notes.hits += after.0 - before.0;
             self.notes.misses += after.1 - before.1;
+            if after.1 > before.1 && self.header.manners.announces == Announces::Commands {
+                self.note_misses(transaction, spec, args);
+            }
         }
+    }
+
+    /// Notes the event `keymiss` for each missing key. A read has no writes that could carry it.
+    #[cold]
+    fn note_misses(&mut self, transaction: &mut Transaction<'_>, spec: &Spec, args: Args<'_>) {
+        let manners = self.header.manners;
+        let Some(database) = self.selected.filter(|_| manners.wants(b'm')) else { return };
+        for key in spec.keys_of(args).filter(|key| !transaction.exists(key)) {
+            let forms = [b'K', b'E'].into_iter().filter(|form| manners.wants(*form));
+            for (channel, payload) in forms.map(|it| notification(it, database, "keymiss", key)) {
+                self.note_message(Message { is_shard: false, channel, payload: payload.into() });
+            }
+        }
+    }
+
+    fn note_message(&mut self, message: Message) {
+        self.noted += size_of::<Message>() + message.channel.len() + message.payload.len();
+        self.notes.messages.push(message);
     }
 
     /// Notes a message. It is sent after the commit, so the reply counts no receivers.
@@ -236,8 +374,7 @@ impl<'e> Executor<'e> {
             return Err(Failure::ReplyTooLarge(self.header.max_reply));
         }
         let message = Message { is_shard, channel: args.at(1).into(), payload: args.at(2).into() };
-        self.noted += size_of::<Message>() + message.channel.len() + message.payload.len();
-        self.notes.messages.push(message);
+        self.note_message(message);
         reply.integer(0);
         Ok(())
     }

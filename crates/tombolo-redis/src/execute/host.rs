@@ -1,5 +1,6 @@
 //! The node on which commands are executed.
 
+use super::waiters::Waiters;
 use crate::table::CommandTable;
 
 /// Everything that the executor asks of its own node.
@@ -12,12 +13,14 @@ pub struct Host<'a> {
     /// Returns the text for a [`Source::REFERENCE`](crate::Source::REFERENCE), if the node has it.
     /// It is asked only if this thread has not compiled that text.
     pub text_of: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
+    /// The lines of waiting clients, if the node keeps any.
+    pub waiters: Option<&'a Waiters>,
 }
 
 impl<'a> Host<'a> {
-    /// A node that stores no texts, and ends no script.
+    /// A node that stores no texts, ends no script, and keeps no lines.
     #[inline]
     pub fn new(commands: &'a CommandTable) -> Host<'a> {
-        Host { commands, is_killed: &|| false, text_of: &|_| None }
+        Host { commands, is_killed: &|| false, text_of: &|_| None, waiters: None }
     }
 }

@@ -19,8 +19,12 @@ pub struct Notes {
     pub ran: Vec<(Cow<'static, str>, u64)>,
     /// Keys that scripts have read, if the header asks for them.
     pub read: Vec<Vec<u8>>,
-    /// Messages of scripts. They are sent last, so that subscribers find the scripts' writes.
+    /// Messages of scripts, and of `keymiss`. They are sent last, so that subscribers find the
+    /// writes before them.
     pub messages: Vec<Message>,
+    /// The rank with which the first command waits, if it has a ticket and has found nothing.
+    #[serde(skip)]
+    pub rank: Option<u64>,
 }
 
 impl Notes {
@@ -28,12 +32,13 @@ impl Notes {
     #[inline]
     pub fn clear(&mut self) {
         self.rewind(Mark::default());
+        self.rank = None;
     }
 
-    /// Returns true if scripts have left anything.
+    /// Returns true if there is more than the numbers of hits and misses.
     #[inline]
-    pub fn are_of_scripts(&self) -> bool {
-        !self.ran.is_empty() || !self.refused.is_empty()
+    pub fn has_more(&self) -> bool {
+        !self.ran.is_empty() || !self.refused.is_empty() || !self.messages.is_empty()
     }
 
     pub(super) fn mark(&self) -> Mark {

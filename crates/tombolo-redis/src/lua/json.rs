@@ -10,6 +10,9 @@ use super::{errors::misuse, limit::check_output};
 /// Base of the private-use characters that stand in for bytes which are not valid UTF-8.
 const FIRST_RAW: u32 = 0x10_FF00;
 
+/// The field of a metatable that marks an array.
+const IS_ARRAY: &str = "__is_cjson_array";
+
 /// Settings that a script can change for itself.
 #[derive(Clone, Copy)]
 struct Settings {
@@ -25,6 +28,8 @@ struct Settings {
     sparse_ratio: usize,
     /// Highest index up to which a table is always encoded as an array, however sparse.
     sparse_safe: usize,
+    /// True if decoded arrays are marked, so that an empty one is encoded as an array again.
+    marks_arrays: bool,
 }
 
 /// Treatment of infinite numbers and of values that are not a number.
@@ -42,6 +47,7 @@ const DEFAULTS: Settings = Settings {
     sparse_as_object: false,
     sparse_ratio: 2,
     sparse_safe: 10,
+    marks_arrays: false,
 };
 
 /// Returns the library, and a function that restores its settings.
@@ -62,9 +68,8 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<(Table, impl Fn() + use<>)> {
     })?;
     library.raw_set("encode", encode)?;
     let set = Rc::clone(&settings);
-    let decode = lua.create_function(move |lua, text: LuaString| {
-        decode(lua, &text.as_bytes(), set.get().decode_depth)
-    })?;
+    let decode =
+        lua.create_function(move |lua, text: LuaString| decode(lua, &text.as_bytes(), set.get()))?;
     library.raw_set("decode", decode)?;
     library.raw_set("new", lua.create_function(|lua, ()| Ok(self::library(lua)?.0))?)?;
     add_settings(lua, &library, &settings)?;
@@ -101,6 +106,10 @@ fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> ml
         }
         set_count(&mut settings.sparse_ratio, values, 1);
         set_count(&mut settings.sparse_safe, values, 2);
+    })?;
+    add("decode_array_with_array_mt", |settings, values| {
+        let marks = values.first().and_then(Value::as_boolean);
+        settings.marks_arrays = marks.unwrap_or(settings.marks_arrays);
     })?;
     // The remaining settings of `cjson` are accepted and ignored.
     add("decode_invalid_numbers", |_, _| {})?;
@@ -198,7 +207,7 @@ fn number(lua: &Lua, value: &Value) -> mlua::Result<Vec<u8>> {
 }
 
 /// Returns a table's length if it is encoded as an array. Returns `None` for an object, including
-/// an empty table.
+/// an empty table without the mark of an array.
 fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Option<usize>> {
     let mut count = 0;
     let mut last = 0;
@@ -218,7 +227,8 @@ fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Opti
         }
         return Err(misuse(lua, "Cannot serialise table: excessively sparse array"));
     }
-    Ok((last > 0).then_some(last))
+    let is_marked = || table.metatable().is_some_and(|it| it.raw_get(IS_ARRAY).unwrap_or(false));
+    Ok((last > 0 || is_marked()).then_some(last))
 }
 
 fn quote(text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
@@ -245,7 +255,7 @@ fn quote(text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
     Ok(())
 }
 
-fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
+fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
     // The parser needs UTF-8, but Redis accepts any bytes. So map each invalid byte to a
     // private-use character.
     super::limit::take(4 * text.len())?;
@@ -256,7 +266,10 @@ fn decode(lua: &Lua, text: &[u8], depth: usize) -> mlua::Result<Value> {
         readable.extend(raw.flatten());
     }
     let mut parser = serde_json::Deserializer::from_str(&readable);
-    let value = Maker { lua, depth }.deserialize(&mut parser);
+    let mark =
+        settings.marks_arrays.then(|| lua.create_table_from([(IS_ARRAY, true)])).transpose()?;
+    let value =
+        Maker { lua, depth: settings.decode_depth, mark: mark.as_ref() }.deserialize(&mut parser);
     let value = value.and_then(|value| parser.end().map(|()| value));
     value.map_err(|error| misuse(lua, format!("cannot decode JSON: {error}")))
 }
@@ -280,6 +293,8 @@ struct Maker<'l> {
     lua: &'l Lua,
     /// Number of further nesting levels that are allowed.
     depth: usize,
+    /// The metatable of arrays.
+    mark: Option<&'l Table>,
 }
 
 impl Maker<'_> {
@@ -335,6 +350,9 @@ impl<'de> Visitor<'de> for Maker<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Value, A::Error> {
         let (table, inner) = self.table()?;
+        if let Some(mark) = self.mark {
+            table.set_metatable(Some(mark.clone())).map_err(de::Error::custom)?;
+        }
         while let Some(item) = items.next_element_seed(inner)? {
             super::limit::check().map_err(de::Error::custom)?;
             table.raw_push(item).map_err(de::Error::custom)?;

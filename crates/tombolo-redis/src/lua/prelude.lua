@@ -364,7 +364,8 @@ set_meta(globals, strict)
 
 local function describe(failure)
   failure = plain(failure)
-  return { reply_text(failure) or 'ERR ' .. tostring(failure), host.line() }
+  local text = type(failure) == 'table' and 'unknown error' or tostring(failure)
+  return { reply_text(failure) or 'ERR ' .. text, host.line() }
 end
 
 local function run(script, keys, arguments)

@@ -60,6 +60,9 @@ pub enum Failure {
     /// a thread that may block. No client gets this error.
     #[error("ERR the command takes too long for the thread that serves clients")]
     Long,
+    /// Other clients go first. Run the command again in a moment. No client gets this error.
+    #[error("TRYAGAIN other clients have been waiting for the key")]
+    Behind,
     #[error("TRYAGAIN the table is paused on this node; try again after the pause")]
     Paused,
     #[error("ERR this node has stopped and accepts no more writes")]
@@ -92,7 +95,11 @@ impl Failure {
     pub(crate) fn ends_call(&self) -> bool {
         matches!(
             self,
-            Failure::Elsewhere(_) | Failure::Long | Failure::TooMuchWork | Failure::OverBudget
+            Failure::Elsewhere(_)
+                | Failure::Long
+                | Failure::Behind
+                | Failure::TooMuchWork
+                | Failure::OverBudget
         )
     }
 

@@ -33,10 +33,24 @@ pub fn parse_i64(text: &[u8]) -> Option<i64> {
 /// overflow.
 pub fn parse_float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
-    let number: f64 = text.parse().ok()?;
+    let number = text.parse().ok().or_else(|| hexadecimal(text))?;
     // Rust also parses an overflowing number as infinity, so check that the text spells it out.
     let is_word = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
     (!number.is_nan() && (number.is_finite() || is_word)).then_some(number)
+}
+
+/// Parses a number such as `0x1.8p+1`, as C's `strtod` does, if its digits fit 64 bits.
+fn hexadecimal(text: &str) -> Option<f64> {
+    let text = text.to_ascii_lowercase();
+    let sign = if text.starts_with('-') { -1.0 } else { 1.0 };
+    let text = text.strip_prefix(['+', '-']).unwrap_or(&text).strip_prefix("0x")?;
+    let (digits, exponent) = text.split_once('p').unwrap_or((text, "0"));
+    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+    let digits = Some([whole, fraction].concat()).filter(|it| !it.starts_with('+'))?;
+    let digits = u64::from_str_radix(&digits, 16).ok()?;
+    let exponent = i32::from(exponent.parse::<i16>().ok()?) - 4 * fraction.len().min(999) as i32;
+    // One power alone could overflow, or vanish.
+    Some(sign * digits as f64 * 2_f64.powi(exponent / 2) * 2_f64.powi(exponent - exponent / 2))
 }
 
 /// Formats a number with the fewest digits that identify it, in the notation that Redis chooses.

@@ -37,22 +37,20 @@ pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     })
 }
 
-/// Calls `see` with each item of a value whose form has a type. Returns a description of the part
-/// that no item stands for, if there is one.
+/// Calls `see` with each item of a value whose form has a type.
 pub(super) fn read_value<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
     see: See<'_, E>,
-) -> Result<Option<&'static str>, E> {
+) -> Result<(), E> {
     match type_of(form, input.version).expect("the caller has checked the form") {
-        Type::String => see(Item::String(&input.string()?))?,
-        Type::List => read_list(form, input, see)?,
-        Type::Set => read_set(form, input, see)?,
-        Type::SortedSet => read_sorted_set(form, input, see)?,
-        Type::Hash => read_hash(form, input, see)?,
-        Type::Stream => return read_stream(form, input, see),
+        Type::String => see(Item::String(&input.string()?)),
+        Type::List => read_list(form, input, see),
+        Type::Set => read_set(form, input, see),
+        Type::SortedSet => read_sorted_set(form, input, see),
+        Type::Hash => read_hash(form, input, see),
+        Type::Stream => read_stream(form, input, see),
     }
-    Ok(None)
 }
 
 fn read_list<E: From<ReadError>>(

@@ -12,7 +12,7 @@ const PADDED: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
 /// The encodings that one server reads. It is parsed from a name such as `redis-7.0` or
 /// `valkey-9.1.0`. A name without a version stands for the newest.
 ///
-/// The default leaves nothing out, and has the encodings of Redis 7.4.
+/// The default has the encodings of Redis 7.4, and leaves out only the producers of streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dialect {
     /// The version that a file is marked with.
@@ -24,6 +24,8 @@ pub struct Dialect {
     pub(super) pads_sizes: bool,
     /// True if Lua has the name `server` besides `redis`.
     pub(super) has_name_server: bool,
+    /// True if a stream can have the messages that XADD IDMP remembers.
+    pub(super) has_producers: bool,
 }
 
 impl Default for Dialect {
@@ -61,6 +63,7 @@ impl Dialect {
             expiring_hash: (release >= (7, 4)).then_some(form::HASH_WITH_EXPIRY),
             pads_sizes: release < (8, 8),
             has_name_server: false,
+            has_producers: release >= (8, 6),
         }
     }
 
@@ -71,6 +74,7 @@ impl Dialect {
             expiring_hash: has_own_forms.then_some(form::HASH_WITH_PLAIN_EXPIRY),
             pads_sizes: release < (9, 1),
             has_name_server: true,
+            has_producers: false,
         }
     }
 

@@ -6,6 +6,7 @@ use tombolo_core::MAX_RECORD;
 use tombolo_data::{Meter, Value};
 
 use super::decode::{read_value, type_of};
+use super::dialect::Dialect;
 use super::encode::Outline;
 use super::format::{CHECKSUM, opcode, version};
 use super::input::{Input, ReadError};
@@ -54,7 +55,7 @@ pub fn decode(
     }
     // An empty collection is damage, too.
     let mut is_empty = true;
-    let left_out = read_value(form, &mut input, &mut |item| {
+    read_value(form, &mut input, &mut |item| {
         is_empty = false;
         see(item)
     })?;
@@ -64,11 +65,7 @@ pub fn decode(
         input.string()?;
         input.string()?;
     }
-    match left_out {
-        Some(what) => Err(cannot_hold(what)),
-        None if is_empty || !input.source.is_empty() => Err(damaged()),
-        None => Ok(()),
-    }
+    if is_empty || !input.source.is_empty() { Err(damaged()) } else { Ok(()) }
 }
 
 /// Returns the type of the value in a dump, without checking the dump.
@@ -125,7 +122,7 @@ pub fn encode(items: &[Item<'_>]) -> Option<Vec<u8>> {
 }
 
 fn dump_of(pass: impl Fn(See<'_, Infallible>) -> Result<(), Infallible>) -> Option<Vec<u8>> {
-    let mut outline = Outline::default();
+    let mut outline = Outline::new(Dialect { has_producers: true, ..Dialect::default() });
     let Ok(()) = pass(&mut |item| {
         outline.add(item);
         Ok(())

@@ -2,7 +2,7 @@
 
 use super::dialect::Dialect;
 use super::format::{form, version};
-use super::item::Item;
+use super::item::{Item, StreamItem};
 use super::output::{write_length, write_string};
 use super::stream_encode::{Counts, StreamEncoder};
 
@@ -16,6 +16,8 @@ pub(super) struct Outline {
     /// The earliest expiry of a field.
     first_expiry: Option<u64>,
     stream: Counts,
+    /// True if a stream has producers that the dialect cannot hold.
+    pub(super) loses_producers: bool,
 }
 
 impl Outline {
@@ -34,7 +36,11 @@ impl Outline {
                 self.first_expiry = self.first_expiry.into_iter().chain(expires).min();
                 self.first_expiry.and(self.dialect.expiring_hash).unwrap_or(form::HASH)
             }
+            Item::Stream(StreamItem::Producers(_)) if self.dialect.has_producers => {
+                form::STREAM_WITH_PRODUCERS
+            }
             Item::Stream(item) => {
+                self.loses_producers |= matches!(item, StreamItem::Producers(_));
                 self.stream.add(item);
                 self.dialect.stream()
             }
@@ -59,6 +65,7 @@ impl Outline {
     /// The oldest version that the value can be marked with. Servers refuse newer ones than theirs.
     pub(super) fn version(&self) -> u16 {
         match self.form {
+            Some(form::STREAM_WITH_PRODUCERS) => version::REDIS_8_6,
             Some(form::HASH_WITH_EXPIRY) => version::REDIS_7_4,
             Some(form::STREAM_WITH_ACTIVITY) => version::REDIS_7_2,
             _ => version::REDIS_7_0,
@@ -70,7 +77,9 @@ impl Outline {
         out.extend(self.base_of_expiries().iter().flat_map(|first| first.to_le_bytes()));
         match self.form {
             Some(form::STRING) => {}
-            Some(form) if form == self.dialect.stream() => write_length(out, self.stream.nodes),
+            Some(form) if [self.dialect.stream(), form::STREAM_WITH_PRODUCERS].contains(&form) => {
+                write_length(out, self.stream.nodes);
+            }
             _ => write_length(out, self.count),
         }
         Encoder { stream: StreamEncoder::new(self.dialect), outline: self }

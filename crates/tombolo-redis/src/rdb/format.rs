@@ -16,6 +16,7 @@ pub(super) mod version {
     /// The last that both Redis and Valkey read.
     pub(crate) const REDIS_7_2: u16 = 11;
     pub(crate) const REDIS_7_4: u16 = 12;
+    pub(crate) const REDIS_8_6: u16 = 13;
     /// From this version on, the forms above 21 and the opcodes below 244 are Valkey's own.
     pub(crate) const VALKEY_9: u16 = 80;
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use tombolo_data::time::millis_at;
-use tombolo_data::{Consumer, Group, Pending, Stream, StreamId, Value};
+use tombolo_data::{Consumer, Group, Pending, Producers, Stream, StreamId, Value};
 
 /// Latest expiry of a field that Redis loads, in the year 10889. Valkey allows later ones.
 const LATEST_FOR_FIELDS: u64 = (1 << 48) - 1;
@@ -53,7 +53,8 @@ pub enum Item<'a> {
 }
 
 /// A part of a stream. The entries come first, then the head, then the groups. Each group is
-/// followed by its consumers, and each consumer by its pending entries.
+/// followed by its consumers, and each consumer by its pending entries. The producers come last, if
+/// the stream has had any.
 ///
 /// Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +70,8 @@ pub enum StreamItem<'a> {
     Consumer { group: &'a [u8], name: &'a [u8], seen: u64, active: Option<u64> },
     /// An entry that was delivered, and not acknowledged. The stream may no longer have it.
     Pending { group: &'a [u8], consumer: &'a [u8], id: StreamId, delivered: u64, deliveries: u64 },
+    /// The messages that XADD IDMP remembers.
+    Producers(Producers<'a>),
 }
 
 /// Receives the items of a value. An error ends the value.
@@ -105,7 +108,18 @@ fn each_of_stream<E>(stream: &Stream, see: See<'_, E>) -> Result<(), E> {
     let max_deleted = stream.max_deleted_id();
     let added = stream.entries_added().max(length);
     see(Item::Stream(StreamItem::Head { last, max_deleted, added }))?;
-    stream.groups().try_for_each(|group| each_of_group(&group, see))
+    stream.groups().try_for_each(|group| each_of_group(&group, see))?;
+    let messages = &stream.messages().collect::<Vec<_>>();
+    let counts = stream.message_counts();
+    see_producers(Producers { remembering: stream.remembering(), messages, counts }, see)
+}
+
+/// Passes the producers of a stream, unless it has never had any.
+pub(super) fn see_producers<E>(producers: Producers<'_>, see: See<'_, E>) -> Result<(), E> {
+    if producers == Producers::default() {
+        return Ok(());
+    }
+    see(Item::Stream(StreamItem::Producers(producers)))
 }
 
 fn each_of_group<E>(of: &Group<'_>, see: See<'_, E>) -> Result<(), E> {
@@ -121,7 +135,10 @@ fn each_of_group<E>(of: &Group<'_>, see: See<'_, E>) -> Result<(), E> {
     let removed = removed.into_iter().map(|name| Consumer { name, seen: 0, active: None });
     for Consumer { name, seen, active } in of.consumers().chain(removed) {
         see(Item::Stream(StreamItem::Consumer { group, name, seen, active }))?;
-        for Pending { id, consumer, delivered, deliveries } in of.pending_of(name, all()) {
+        // Released entries have no consumer. A file needs one, so they get the empty name.
+        let released = name.is_empty().then(|| of.pending(all()).filter(Pending::is_released));
+        let own = of.pending_of(name, all()).chain(released.into_iter().flatten());
+        for Pending { id, consumer, delivered, deliveries } in own {
             see(Item::Stream(StreamItem::Pending { group, consumer, id, delivered, deliveries }))?;
         }
     }

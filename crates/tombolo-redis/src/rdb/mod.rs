@@ -27,5 +27,5 @@ pub(crate) use dump::{dump, type_of_dump};
 pub use input::ReadError;
 pub use item::{Item, StreamItem, Type};
 pub use reader::{Entry, Key, Reader, Unsupported};
-pub use tombolo_data::StreamId;
+pub use tombolo_data::{Message, Producers, Remembering, StreamId};
 pub use writer::{LEFT_OUT, Writer};

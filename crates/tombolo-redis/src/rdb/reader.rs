@@ -142,7 +142,7 @@ impl<R: BufRead> Reader<R> {
         mut see: impl FnMut(Item<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
         if let Some(form) = self.unread.take() {
-            self.left_out.extend(read_value(form, &mut self.input, &mut see)?);
+            read_value(form, &mut self.input, &mut see)?;
         }
         Ok(())
     }

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use tombolo_data::StreamId;
+use tombolo_data::{Message, Producers, Remembering, StreamId};
 
 use super::format::form;
 use super::input::{Input, ReadError};
-use super::item::{Item, See, StreamItem};
+use super::item::{Item, See, StreamItem, see_producers};
 use super::packed::{Element, Packed, Packing};
 
 /// Flag of an entry that was deleted, and only keeps its place in the node.
@@ -32,12 +32,12 @@ struct Entries {
 /// number of their deliveries.
 type Unclaimed = BTreeMap<StreamId, (u64, u64)>;
 
-/// Calls `see` with each item of a stream. Returns a description of what else it has.
+/// Calls `see` with each item of a stream.
 pub(super) fn read_stream<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
     see: See<'_, E>,
-) -> Result<Option<&'static str>, E> {
+) -> Result<(), E> {
     let mut entries = Entries::default();
     input.many(|input| read_node(input, &mut entries, see))?;
     // Redis 5 could count deleted entries in its length, so that is no sign of damage.
@@ -65,8 +65,7 @@ pub(super) fn read_stream<E: From<ReadError>>(
         see(Item::Stream(StreamItem::Group { name: &name, last_delivered, read }))?;
         read_consumers(form, &name, input, see)
     })?;
-    let has_producers = form >= form::STREAM_WITH_PRODUCERS && skip_producers(input)?;
-    Ok(has_producers.then_some("the ids by which XADD IDMP recognises repeated entries"))
+    if form >= form::STREAM_WITH_PRODUCERS { read_producers(input, see) } else { Ok(()) }
 }
 
 impl Entries {
@@ -189,17 +188,30 @@ fn read_claims<E: From<ReadError>>(
     })
 }
 
-/// Skips the state of XADD IDMP. Returns true if it remembers any producer.
-fn skip_producers(input: &mut Input<'_, impl Read>) -> Result<bool, ReadError> {
-    // Two settings come before the producers, and two counters after them.
-    input.skip_lengths(2)?;
-    let mut has_any = false;
+fn read_producers<E: From<ReadError>>(
+    input: &mut Input<'_, impl Read>,
+    see: See<'_, E>,
+) -> Result<(), E> {
+    let remembering = Remembering { seconds: input.length()?, messages: input.length()? };
+    input.valid((remembering.seconds > 0 && remembering.messages > 0).then_some(()))?;
+    let mut producers = Vec::new();
     input.many(|input| {
-        has_any = true;
-        input.string()?;
-        input.many(|input| input.string().and_then(|_| input.skip_lengths(2)))
+        let producer = input.string()?;
+        let mut messages = Vec::new();
+        input.many(|input| {
+            input.charge(size_of::<(Vec<u8>, Message<'_>, [StreamId; 2])>() + producer.len())?;
+            messages.push((input.string()?, read_id(input)?));
+            Ok::<(), ReadError>(())
+        })?;
+        producers.extend((!messages.is_empty()).then_some((producer, messages)));
+        Ok::<(), ReadError>(())
     })?;
-    input.skip_lengths(2).map(|()| has_any)
+    let messages = producers.iter().flat_map(|(producer, messages)| {
+        messages.iter().map(|(name, id)| (Message { producer, name }, *id))
+    });
+    let messages = &messages.collect::<Vec<_>>();
+    let counts = [input.length()?, input.length()?];
+    see_producers(Producers { remembering, messages, counts }, see)
 }
 
 fn read_id(input: &mut Input<'_, impl Read>) -> Result<StreamId, ReadError> {

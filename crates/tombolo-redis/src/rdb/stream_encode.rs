@@ -1,6 +1,6 @@
 //! Writing streams.
 
-use tombolo_data::StreamId;
+use tombolo_data::{Producers, StreamId};
 
 use super::dialect::Dialect;
 use super::format::form;
@@ -46,7 +46,7 @@ impl Counts {
         match item {
             StreamItem::Entry { fields, .. } => self.nodes += u64::from(self.room.take(fields)),
             StreamItem::Group { .. } => self.groups += 1,
-            StreamItem::Head { .. } | StreamItem::Consumer { .. } | StreamItem::Pending { .. } => {}
+            _ => {}
         }
     }
 }
@@ -202,6 +202,11 @@ impl StreamEncoder {
                 pending.extend(delivered.to_le_bytes());
                 write_length(pending, deliveries);
             }
+            StreamItem::Producers(producers) if self.dialect.has_producers => {
+                self.flush(out);
+                write_producers(out, producers);
+            }
+            StreamItem::Producers(_) => {}
         }
     }
 
@@ -216,6 +221,22 @@ impl StreamEncoder {
             group.consumers.write(out);
         }
     }
+}
+
+fn write_producers(out: &mut Vec<u8>, Producers { remembering, messages, counts }: Producers<'_>) {
+    write_length(out, remembering.seconds);
+    write_length(out, remembering.messages);
+    let producers = || messages.chunk_by(|(one, _), (other, _)| one.producer == other.producer);
+    write_length(out, producers().count() as u64);
+    for own in producers() {
+        write_string(out, own[0].0.producer);
+        write_length(out, own.len() as u64);
+        for (message, id) in own {
+            write_string(out, message.name);
+            write_id(out, *id);
+        }
+    }
+    counts.into_iter().for_each(|count| write_length(out, count));
 }
 
 fn write_id(out: &mut Vec<u8>, id: StreamId) {

@@ -26,6 +26,8 @@ pub struct Writer<W> {
     dialect: Dialect,
     /// The number of hashes that were written without the expiries of their fields.
     without_expiries: u64,
+    /// The number of streams that were written without their producers.
+    without_producers: u64,
     sink: W,
     sum: Sum,
     buffer: Vec<u8>,
@@ -41,6 +43,7 @@ impl<W: Write> Writer<W> {
         Writer {
             dialect,
             without_expiries: 0,
+            without_producers: 0,
             sink,
             sum: CHECKSUM.digest(),
             buffer,
@@ -79,6 +82,7 @@ impl<W: Write> Writer<W> {
         })?;
         let Some(form) = outline.form() else { return Ok(()) };
         self.without_expiries += u64::from(outline.loses_expiries());
+        self.without_producers += u64::from(outline.loses_producers);
         let out = &mut self.buffer;
         if self.database.replace(database) != Some(database) {
             out.push(opcode::DATABASE);
@@ -104,6 +108,10 @@ impl<W: Write> Writer<W> {
         if let count @ 1.. = self.without_expiries {
             let note = format!("the expiries of fields in {count} hashes: that server has none");
             self.aux(LEFT_OUT, &note)?;
+        }
+        if let count @ 1.. = self.without_producers {
+            let note = format!("the messages that IDMP remembers in {count} streams");
+            self.aux(LEFT_OUT, &format!("{note}: only Redis 8.6 and later have them"))?;
         }
         self.buffer.push(opcode::END);
         self.sum.update(&self.buffer);

@@ -65,12 +65,15 @@ pub struct Spec {
     count_at: Option<usize>,
     /// Returns the positions of keys that options name.
     find_keys: Option<fn(Args<'_>) -> Range<usize>>,
+    /// Number of words from one of these keys to the next.
+    key_step: usize,
     store: Option<Store>,
     channels: Option<Channels>,
     needs: Needs,
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
     route: Option<fn(Args<'_>) -> Route>,
+    line: Option<fn(Args<'_>) -> &[u8]>,
     pub(crate) divide: Option<Divide>,
     /// Answers a script that calls this command of the server.
     pub(crate) in_script: Option<fn(Args<'_>, &mut Reply) -> Done>,
@@ -108,12 +111,14 @@ pub(crate) const fn row(
         flags,
         count_at: None,
         find_keys: None,
+        key_step: 1,
         store: None,
         channels: None,
         needs: Needs::Always([access; 2]),
         needs_on_all: None,
         scope: None,
         route: None,
+        line: None,
         divide: None,
         in_script: None,
     }
@@ -156,6 +161,11 @@ impl Spec {
     /// Says that the positions of the keys follow from the options.
     pub(crate) const fn keys_found_by(self, find: fn(Args<'_>) -> Range<usize>) -> Spec {
         Spec { find_keys: Some(find), ..self }
+    }
+
+    /// Says that a value follows each of the keys that were found.
+    pub(crate) const fn in_pairs(self) -> Spec {
+        Spec { key_step: 2, ..self }
     }
 
     /// Says that the command writes only with an option that names a destination.
@@ -205,7 +215,17 @@ impl Spec {
 
     /// Says that the command only removes data.
     pub(crate) const fn removes(self) -> Spec {
-        Spec { flags: self.flags | REMOVES, ..self }
+        Spec { flags: self.flags | REMOVES, ..self.takes_elements() }
+    }
+
+    /// Says that the command may take the elements of a list or a sorted set from waiting clients.
+    pub(crate) const fn takes_elements(self) -> Spec {
+        self.takes_from(|_| &[])
+    }
+
+    /// Says that the command may take what the clients of a [line](Wait::line) wait for.
+    pub(crate) const fn takes_from(self, line: fn(Args<'_>) -> &[u8]) -> Spec {
+        Spec { line: Some(line), ..self }
     }
 
     /// Says that the command only removes data, and how it can do so in portions.
@@ -288,6 +308,11 @@ impl Spec {
         (pop.waits)(args)
     }
 
+    /// Returns the [line](Wait::line) of the clients that the command competes with, if any.
+    pub(crate) fn line<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
+        self.line.map(|line| line(args))
+    }
+
     /// True if the command has keys among its words.
     pub fn has_keys(&self) -> bool {
         self.fixed_keys() != NONE || self.count_at.is_some() || self.find_keys.is_some()
@@ -315,7 +340,8 @@ impl Spec {
         });
         let stored = self.store.into_iter().flat_map(move |store| store.positions(args));
         let found = counted.or_else(|| self.find_keys.map(|find| find(args)));
-        self.fixed_keys().positions(args.len()).chain(found.unwrap_or_default()).chain(stored)
+        let found = found.unwrap_or_default().step_by(self.key_step);
+        self.fixed_keys().positions(args.len()).chain(found).chain(stored)
     }
 
     /// Returns all keys among the words of a command.

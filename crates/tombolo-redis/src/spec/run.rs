@@ -88,6 +88,9 @@ pub struct Wait<'a> {
     /// Name of the line of the clients that compete for the same elements, and so are served in
     /// turn. `None` if the command takes nothing away from others.
     pub line: Option<&'a [u8]>,
+    /// True if the command can also take what another of its line has got, so that every arrival
+    /// must wake it.
+    pub takes_over: bool,
     /// Returns true if this copy of the table is worth another attempt. It gets `keys`.
     pub may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     /// Returns the command for all further attempts, if its words refer to the present state.

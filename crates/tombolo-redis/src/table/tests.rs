@@ -67,7 +67,8 @@ fn a_row_says_where_its_number_of_keys_stands() {
         let Some(place) = spec.usage.split(' ').position(|word| word == "numkeys") else {
             continue;
         };
-        let line = format!("{} {}1 key", spec.name, "x ".repeat(place));
+        let value = if spec.usage.starts_with("numkeys key value") { " value" } else { "" };
+        let line = format!("{} {}1 key{value}", spec.name, "x ".repeat(place));
         let last = ask(&line, |spec, args| spec.key_positions(args).last());
         assert_eq!(last, Some(place + 2), "{line}");
     }

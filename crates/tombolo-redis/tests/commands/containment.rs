@@ -31,7 +31,7 @@ const ENDLESS: [&str; 8] = [
     "xpcall(function() while true do end end, function() while true do end end)",
     "xpcall(error, function() while true do end end) while true do end",
     "while true do coroutine.resume(coroutine.create(function() while true do end end)) end",
-    "error(setmetatable({}, {__tostring = function() while true do end end}))",
+    "tostring(setmetatable({}, {__tostring = function() while true do end end}))",
     "return ('a'):rep(1e5):find(('a-'):rep(30) .. 'b')",
     "local t = {} for i = 1, 1e4 do t[i] = i end while true do table.insert(t, -1e7, 1) end",
     "while true do loadstring('return ' .. ('a and '):rep(120000) .. 'a') end",

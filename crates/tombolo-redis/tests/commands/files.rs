@@ -168,12 +168,16 @@ fn a_stream_is_the_same_after_a_dump() {
 }
 
 #[test]
-fn the_producers_of_a_stream_are_named_as_left_out() {
+fn the_producers_of_a_stream_are_read_and_written() {
     let key = as_key(26, &stream());
-    let without = read(&file("REDIS0013", &[&key, b"\x01\x01\x00\x00\x00"])).unwrap();
+    let without = read(&file("REDIS0013", &[&key, b"\x40\x64\x40\x64\x00\x00\x00"])).unwrap();
     assert_eq!(without, read(&file("REDIS0011", &[&as_key(21, &stream())])).unwrap());
-    let with = read(&file("REDIS0013", &[&key, b"\x01\x01\x01\x01p\x01\x01i\x05\x09\x01\x00"]));
-    assert!(with.unwrap()[1].contains("IDMP"));
+    let messages = &[(rdb::Message { producer: b"p", name: b"i" }, id(5, 9))];
+    let remembering = rdb::Remembering { seconds: 1, messages: 2 };
+    let producers = StreamItem::Producers(rdb::Producers { remembering, messages, counts: [3, 4] });
+    let own = as_key(26, &[stream(), vec![Item::Stream(producers)]].concat());
+    assert_eq!(own, [&key[..], b"\x01\x02\x01\x01p\x01\x01i\x05\x09\x03\x04"].concat());
+    assert_ne!(read(&file("REDIS0013", &[&own])).unwrap(), without);
 }
 
 #[test]

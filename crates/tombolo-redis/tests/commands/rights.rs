@@ -9,10 +9,10 @@ use crate::support::{Database, TABLE, command, paragraphs, plain, spec_of};
 /// Commands whose numbers tell only of existence, of sizes, or of what they have changed.
 const COUNTS: &str = "append dbsize del exists expire expireat geoadd hdel hexists hexpire \
     hexpireat hlen hpersist hpexpire hpexpireat hset hsetex hsetnx hstrlen linsert llen lpush \
-    lpushx lrem memory|usage msetnx object|refcount persist pexpire pexpireat pfadd rpush rpushx \
-    sadd scard setnx setrange sismember srem strlen touch unlink xack xdel xgroup|createconsumer \
-    xgroup|delconsumer xgroup|destroy xlen xtrim zadd zcard zrem zremrangebylex zremrangebyrank \
-    zremrangebyscore";
+    lpushx lrem memory|usage msetex msetnx object|refcount persist pexpire pexpireat pfadd rpush \
+    rpushx sadd scard setnx setrange sismember srem strlen touch unlink xack xackdel xdel xdelex \
+    xgroup|createconsumer xgroup|delconsumer xgroup|destroy xlen xnack xtrim zadd zcard zrem \
+    zremrangebylex zremrangebyrank zremrangebyscore";
 
 /// Commands whose texts are names of keys or of types, a new id, or not from the table.
 const NAMES: &str = "echo keys object|encoding randomkey scan time type xadd";

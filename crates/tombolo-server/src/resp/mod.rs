@@ -50,7 +50,7 @@ use tombolo::{CreateError, Node};
 use tombolo_platform::net::{Keepalive, Listener, Stream};
 use tombolo_platform::task;
 use tombolo_platform::task::TaskSet;
-use tombolo_redis::{PROCEDURE, Portions};
+use tombolo_redis::{Errand, PROCEDURE, Portions, Waiters};
 
 use self::acl::{AclFile, AclFileError};
 use self::clients::order::in_order;
@@ -118,6 +118,21 @@ pub fn run(
     listen(listener.into(), sentinel, node, settings, shutdown)
 }
 
+/// Registers the procedures for calls, as every node must: any may become the leader. They work
+/// while `node` is kept.
+fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
+    // The node owns its procedures, so they must not keep it running.
+    let weak = Arc::downgrade(node);
+    let waiters = Arc::<Waiters>::default();
+    let [of_calls, of_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
+    node.set_procedure(PROCEDURE, move |transaction, call| {
+        data::procedure(&weak, &TABLE, &of_calls, transaction, call)
+    });
+    node.set_procedure(Errand::PROCEDURE, move |at, errand| of_errands.run(errand, at.now()));
+    node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
+    waiters
+}
+
 async fn listen(
     listener: Listener,
     sentinel: Option<SentinelPort>,
@@ -125,14 +140,8 @@ async fn listen(
     settings: Settings,
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
-    // Every node registers the procedure for calls, because any node may become the leader.
     let kept = Arc::new(node.clone());
-    // The node owns its procedures, so they must not keep it running.
-    let weak = Arc::downgrade(&kept);
-    node.set_procedure(PROCEDURE, move |transaction, call| {
-        data::procedure(&weak, &TABLE, transaction, call)
-    });
-    node.set_procedure(Portions::PROCEDURE, |at, call| Portions::serve(at, &TABLE, call));
+    let waiters = set_procedures(&kept);
     // A Rust program in the same cluster cannot execute commands.
     node.admin().prefer_as_leader();
     let port = listener.local_addr().map_or(0, |address| address.port());
@@ -142,7 +151,7 @@ async fn listen(
     let Some(table) = shutdown.run_until_cancelled(opening).await.transpose()? else {
         return Ok(());
     };
-    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel));
+    let shared = Arc::new(Shared::new(node, &TABLE, table, settings, port, sentinel, waiters));
     shared.settings.activity.attach(&shared);
 
     let mut connections = TaskSet::default();
@@ -152,15 +161,17 @@ async fn listen(
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut backlog = Backlog::default();
-    let mut commands = 0;
+    let mut totals = [0; 3];
     let mut events = shared.node.events();
     let mut generation = shared.users.refresh();
     loop {
         tokio::select! {
             _ = seconds.tick() => {
-                commands = shared.counters.end_second(commands);
+                shared.counters.end_second(&mut totals);
                 shared.notifier.refresh();
                 shared.notifier.trim_caches();
+                shared.waiters.expire(tombolo::raw::cluster_time());
+                shared.peak_memory();
                 shared.notifier.invalidate_unserved();
                 // Users can be changed on any node, and idle connections do not notice that by
                 // themselves.
@@ -230,7 +241,7 @@ async fn follow_cluster(shared: Arc<Shared>) {
     tokio::join!(
         keep_saved(&shared.node, NUMBERS, || shared.close_renumbered()),
         keep_saved(&shared.node, USERS, || {}),
-        keep_saved(&shared.node, SETTINGS, || {}),
+        keep_saved(&shared.node, SETTINGS, || shared.notifier.refresh()),
         overruled::warn(&shared),
         shared.follow_strict_tables(),
     );

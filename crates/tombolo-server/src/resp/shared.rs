@@ -9,9 +9,9 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tombolo::raw::RawTable;
 use tombolo::{Node, WriteError};
-use tombolo_redis::CommandTable;
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::Failure;
+use tombolo_redis::{CommandTable, Waiters};
 
 use super::acl::Users;
 use super::clients::client_pause::ClientPause;
@@ -27,6 +27,7 @@ use super::settings::Settings;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
 use crate::databases::DEFAULT_TABLE;
+use crate::time::unix_millis;
 
 pub(crate) struct Shared {
     pub(crate) node: Node,
@@ -43,10 +44,17 @@ pub(crate) struct Shared {
     pub(crate) sentinel: Option<Sentinel>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
+    /// The same moment, in seconds since the Unix epoch.
+    pub(crate) start_time: u64,
     /// Random identifier of this run of the server, as in Redis.
     pub(crate) run_id: String,
     pub(crate) counters: Counters,
     pub(crate) blocked: Blocked,
+    /// The blocked clients of all nodes, for the tables that this node leads.
+    pub(crate) waiters: Arc<Waiters>,
+    /// The number by which leaders tell this node's waiting clients from those of others.
+    pub(crate) node_number: u64,
+    peak_memory: AtomicU64,
     pub(crate) notifier: Arc<Notifier>,
     pub(crate) statistics: Statistics,
     pub(crate) users: Users,
@@ -76,6 +84,8 @@ pub(crate) struct Counters {
     pub(crate) sent_bytes: AtomicU64,
     /// Commands in the latest full second.
     pub(crate) commands_per_second: AtomicU64,
+    /// Bytes that were received, and that were sent, in that second.
+    pub(crate) bytes_per_second: [AtomicU64; 2],
 }
 
 impl Counters {
@@ -92,13 +102,16 @@ impl Counters {
         all.iter().for_each(|counter| counter.store(0, Ordering::Relaxed));
     }
 
-    /// Updates the rate of commands, given the total `before` of a second ago. Returns the new
-    /// total.
-    pub(crate) fn end_second(&self, before: u64) -> u64 {
-        let commands = self.commands.load(Ordering::Relaxed);
-        // CONFIG RESETSTAT may have set the counter back since `before`.
-        self.commands_per_second.store(commands.saturating_sub(before), Ordering::Relaxed);
-        commands
+    /// Updates the rates, given the `totals` of a second ago, which get the present ones.
+    pub(crate) fn end_second(&self, totals: &mut [u64; 3]) {
+        let [received, sent] = &self.bytes_per_second;
+        let rates = [&self.commands_per_second, received, sent];
+        let counters = [&self.commands, &self.received_bytes, &self.sent_bytes];
+        for ((rate, counter), total) in rates.into_iter().zip(counters).zip(totals) {
+            let before = std::mem::replace(total, counter.load(Ordering::Relaxed));
+            // CONFIG RESETSTAT may have set the counter back meanwhile.
+            rate.store(total.saturating_sub(before), Ordering::Relaxed);
+        }
     }
 }
 
@@ -131,6 +144,7 @@ impl Shared {
         settings: Settings,
         port: u16,
         sentinel: Option<Sentinel>,
+        waiters: Arc<Waiters>,
     ) -> Self {
         let users = Users::new(
             node.clone(),
@@ -153,10 +167,14 @@ impl Shared {
             sentinel,
             registry,
             started: Instant::now(),
+            start_time: unix_millis() / 1000,
             run_id: random_id(),
             counters: Counters::default(),
             exports: Arc::new(Semaphore::new(4)),
             blocked: Blocked::default(),
+            waiters,
+            node_number: tombolo_platform::random(),
+            peak_memory: AtomicU64::new(0),
 
             statistics: Statistics::new(commands),
             users,
@@ -212,6 +230,12 @@ impl Shared {
     pub(crate) fn max_own_reply(&self) -> usize {
         let reserved = self.node.memory().reserved_for_clients;
         self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
+    }
+
+    /// Returns the most memory that any call has found in use, in bytes.
+    pub(crate) fn peak_memory(&self) -> u64 {
+        let used = self.node.memory().used;
+        self.peak_memory.fetch_max(used, Ordering::Relaxed).max(used)
     }
 
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {

@@ -135,18 +135,18 @@ fn notifications_tell_of_keys_on_whichever_node_they_change() {
     expect("__keyspace@0__:k", "del");
     expect("__keyevent@0__:del", "k");
     client.ask("hset h f 1", ":1|");
+    expect("__keyspace@0__:h", "new");
+    expect("__keyevent@0__:new", "h");
     expect("__keyspace@0__:h", "hset");
     expect("__keyevent@0__:hset", "h");
     client.ask("del h", ":1|");
-    expect("__keyspace@0__:h", "hdel");
-    expect("__keyevent@0__:hdel", "h");
     expect("__keyspace@0__:h", "del");
     expect("__keyevent@0__:del", "h");
     client.ask("incr n", ":1|");
     expect("__keyspace@0__:n", "new");
     expect("__keyevent@0__:new", "n");
-    expect("__keyspace@0__:n", "set");
-    expect("__keyevent@0__:set", "n");
+    expect("__keyspace@0__:n", "incrby");
+    expect("__keyevent@0__:incrby", "n");
     // A database that is created later is told of from its first key on.
     client.ask("select 3", "+OK|");
     client.ask("set k 1", "+OK|");
@@ -214,7 +214,7 @@ fn a_command_on_several_members_is_one_event() {
         ("sadd k a b c", "sadd"),
         ("sadd k d e", "sadd"),
         ("srem k a b", "srem"),
-        ("spop k 3", "srem del"),
+        ("spop k 3", "spop del"),
         ("rpush k c d e f", "rpush"),
         ("lpush k b a", "lpush"),
         ("linsert k after c x", "linsert"),
@@ -238,9 +238,9 @@ fn increments_that_are_taken_away_are_told_once() {
     subscriber.call("subscribe __keyspace@0__:k");
     let table = server.node.raw_table("default").unwrap();
     let cases = [
-        (["incr k", "del k"], "set del"),
+        (["incr k", "del k"], "incrby del"),
         (["zincrby k 1 m", "zrem k m"], "zincr zrem del"),
-        (["incr k", "set k 5"], "set set"),
+        (["incr k", "set k 5"], "incrby set"),
     ];
     for (commands, events) in cases {
         commands.iter().for_each(|command| drop(client.call(command)));

@@ -45,7 +45,7 @@ fn a_lock_is_extended_and_given_back_by_its_owner_only() {
     client.ask("delex lock ifeq mine", ":0|");
     client.ask("set lock mine ifeq mine", "$-1|");
     client.ask("delex lock", ":0|");
-    client.ask("delex lock ifne mine", "-ERR syntax error|");
+    client.ask("delex lock ifne mine", ":0|");
 }
 
 #[test]
@@ -437,8 +437,8 @@ fn corner_cases_match_redis() {
     client.ask("getex a ex 0", "-ERR invalid expire time in 'getex' command|");
     client.ask("ttl a", ":20|");
     client.ask("incrbyfloat a inf", "-ERR increment would produce NaN or Infinity|");
-    client.ask("set a 1.7e308", "+OK|");
-    client.ask("incrbyfloat a 1.7e308", "-ERR increment would produce NaN or Infinity|");
+    client.ask("set a 1e4932", "+OK|");
+    client.ask("incrbyfloat a 1e4932", "-ERR increment would produce NaN or Infinity|");
     client.ask("client list id 0", "$0||");
     let listed = client.call("command list filterby pattern memory*");
     assert_eq!(listed, serde_json::json!(["memory", "memory|usage", "memory|help"]));

@@ -378,9 +378,8 @@ fn a_transaction_works_in_the_database_that_it_selects() {
     client.ask("multi", "+OK|");
     client.ask("get k", "+QUEUED|");
     client.ask("select 0", "+QUEUED|");
-    client.refused("get k", &["works in one database"]);
-    client.refused("exec", &["EXECABORT"]);
-    client.ask("get k", "$4|five|");
+    client.ask("get k", "+QUEUED|");
+    client.ask("exec", "*3|$4|five|+OK|$-1|");
 }
 
 #[test]

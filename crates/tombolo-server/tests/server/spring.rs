@@ -51,8 +51,9 @@ fn sessions_and_their_events_outlive_the_node_that_the_program_began_with() {
     client.ask("rename sessions:a sessions:c", "+OK|");
     client.ask("rename sessions:expires:a sessions:expires:c", "+OK|");
     client.refused("rename sessions:a sessions:c", &["ERR no such key"]);
-    // Redis calls this `rename_from`. Spring Session finds no session with the old id, and goes on.
-    assert_eq!(next_end(&mut listener), "__keyevent@0__:del a");
+    // That ends no session.
+    client.ask("publish __keyevent@0__:del sessions:expires:none", ":1|");
+    assert_eq!(next_end(&mut listener), "__keyevent@0__:del none");
     client.ask("hgetall sessions:a", "*0|");
     drop(one);
 

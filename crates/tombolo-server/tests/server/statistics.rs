@@ -191,7 +191,7 @@ fn a_node_that_has_not_joined_says_that_it_is_loading() {
     let persistence = client.info("persistence");
     assert!(persistence.contains("loading:1\r\nloading_eta_seconds:"), "{persistence}");
     drop(silent);
-    until("the node serves", || client.info("persistence").contains("loading:0"));
+    until("the node serves", || client.info("persistence").contains("\nloading:0"));
     client.ask("get a", "$-1|");
 }
 
@@ -321,4 +321,27 @@ fn info_lists_all_tables_only_on_request() {
     for (section, lists) in [("", false), ("all", false), ("everything", true), ("tombolo", true)] {
         assert_eq!(client.info(section).contains("table_default:"), lists, "{section}");
     }
+}
+
+#[test]
+fn info_tells_of_the_peak_of_memory_and_of_what_is_not_saved() {
+    let dir = tempfile::tempdir().unwrap();
+    let every = std::time::Duration::from_millis(50);
+    let builder = tombolo::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);
+    let servers =
+        [Server::start(Settings::default()), Server::built(builder, Settings::default(), true)];
+    let [mut plain, mut saving] = servers.each_ref().map(Server::connect);
+    let figure = |client: &mut Client, name| info(client, "default", name).parse::<u64>().unwrap();
+    until("the node serves", || saving.call("dbsize").is_number());
+    let started = figure(&mut saving, "rdb_last_save_time");
+    let before = figure(&mut plain, "rdb_changes_since_last_save");
+    [&mut plain, &mut saving].into_iter().for_each(|it| it.ask("mset a 1 b 2", "+OK|"));
+    assert_eq!(figure(&mut plain, "rdb_changes_since_last_save"), before + 2);
+    until("all is saved", || figure(&mut saving, "rdb_changes_since_last_save") == 0);
+    until("the time moves on", || figure(&mut saving, "rdb_last_save_time") > started);
+    plain.call("setrange large 5000000 x");
+    let used = figure(&mut plain, "used_memory");
+    plain.ask("del large", ":1|");
+    until("the memory is free", || figure(&mut plain, "used_memory") < used);
+    assert!(figure(&mut plain, "used_memory_peak") >= used);
 }

@@ -155,7 +155,7 @@ fn types_do_not_mix() {
         client.refused("incr k", &[wrong]);
         client.refused("append k x", &[wrong]);
         client.refused("set k x ifeq old", &[wrong]);
-        client.refused("delex k ifeq old", &[wrong]);
+        client.refused("delex k ifeq old", &["Key should be of string type"]);
         assert_eq!(client.call("setnx k x"), json!(0));
         assert_eq!(client.call("mget k"), json!([null]));
         accepted(&mut client, "set k text");

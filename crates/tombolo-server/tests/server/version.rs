@@ -98,7 +98,7 @@ fn the_expiry_of_a_field_has_its_events() {
     subscriber.call("subscribe __keyspace@0__:h");
     client.refused("hpexpireat h 70368744177664 fields 1 goes", &["invalid expire time"]);
     client.call("hpexpire h 50 fields 1 goes");
-    for event in ["hset", "hexpire", "hexpired"] {
+    for event in ["hexpire", "hexpired"] {
         assert_eq!(subscriber.reply()[2], event);
     }
 }
@@ -124,4 +124,36 @@ fn a_union_adds_its_smallest_set_first() {
     let (_server, mut client) = server();
     client.ask("zadd z1 0.1 a 1 b 1 c\r\nzadd z2 0.2 a 1 b\r\nzadd z3 0.3 a", ":3|:2|:1|");
     client.ask("zunionstore all 3 z1 z2 z3\r\nzscore all a", ":3|$3|0.6|");
+}
+
+#[test]
+fn the_newer_forms_of_options_numbers_and_json_are_taken() {
+    let (_server, mut client) = server();
+    client.ask("hsetex h xx fields 1 a 1", ":0|");
+    client.ask("hsetex h fields 1 a 1 nx ex 100", ":1|");
+    client.ask("hsetex h nx fields 1 b 1", ":0|");
+    client.ask("hexpire h 50 fields 1 a gt", "*1|:0|");
+    client.ask("hgetex h fields 1 a persist", "*1|$1|1|");
+    client.ask("httl h fields 1 a", "*1|:-1|");
+    client.ask("zincrby z -0x1.8p+1 a", "$2|-3|");
+    let script = "cjson.decode_array_with_array_mt(true);return(cjson.encode(cjson.decode('[]')))";
+    client.command(&[b"eval", script.as_bytes(), b"0"]);
+    assert_eq!(client.reply(), "[]");
+    client.refused("eval error({}) 0", &["ERR unknown error"]);
+}
+
+#[test]
+fn clients_are_listed_and_closed_by_the_filters_of_valkey() {
+    let (server, mut client) = server();
+    let mut other = server.connect();
+    other.ask("client setname worker", "+OK|");
+    other.ask("select 3", "+OK|");
+    let mut count = |filter: &str| {
+        client.call(&format!("client list {filter}")).as_str().unwrap().lines().count()
+    };
+    let filters = ["ip 127.0.0.1 flags N", "name worker db 3", "not-db 3", "not-db 3 skipme yes"];
+    assert_eq!(filters.map(&mut count), [2, 1, 1, 0]);
+    client.refused("client kill id 0", &["greater than 0"]);
+    client.ask("client kill not-name worker", ":0|");
+    client.ask("client kill name worker", ":1|");
 }

@@ -276,7 +276,12 @@ impl<'a> Members<'a> {
                 total = total + Sum::total_in(sum.entry().value);
                 newest = Some(sum.version());
             });
-            let value = Bytes::joined(&total.whole.to_be_bytes(), &total.part.to_be_bytes());
+            let Total { exact, part } = total;
+            let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
+            // Level 15 has no fractions, and must get the same fingerprints.
+            if exact.fraction > 0 {
+                value.extend(&exact.fraction.to_be_bytes());
+            }
             let whole = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
             return whole.map_or(0, |whole| share(self.of, &[], &whole));
         }

@@ -130,10 +130,11 @@ impl Collections {
         }
         let counted = self.is_counted(key);
         self.deadlines.write().note(key);
-        if counted && !self.is_counted(key) && !has_string() {
+        let is_alone = !has_string();
+        if counted && !self.is_counted(key) && is_alone {
             self.count_key(false);
         }
-        true
+        is_alone
     }
 
     /// Returns true if the lifetime of a key hides a member at `now`, or will at its deadline.

@@ -26,7 +26,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
 fn value() -> impl Strategy<Value = Option<Vec<u8>>> {
     let sum =
         (any::<i128>(), 0..128_u32, number(), number()).prop_map(|(whole, bits, part, version)| {
-            let total = Total { whole: whole >> bits, part: f64::from_bits(part) };
+            let total = Total { exact: i128::into(whole >> bits), part: f64::from_bits(part) };
             let sum = Sum::default().increased(total, version.max(1), bits as u16);
             [sum, sum.reset(), sum.sealed(2)][bits as usize % 3].to_bytes().to_vec()
         });

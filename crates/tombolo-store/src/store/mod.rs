@@ -275,6 +275,14 @@ impl Store for ConcurrentStore {
         PartKey::parse(lifetime).is_some_and(|it| self.records.collections.hides(it.key, time))
     }
 
+    fn lifetime_replaced_by(&self, key: &[u8]) -> Option<Box<[u8]>> {
+        let is_beside = || self.records.collections.has(key);
+        match PartKey::parse(key) {
+            Some(_) => self.may_hide_others(key).then(|| key.into()),
+            None => is_beside().then(|| PartKey::lifetime(key).to_bytes().into()),
+        }
+    }
+
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
         let note = |key| self.records.collections.note_expiry(key, time, || self.has_string(key));
         PartKey::parse(lifetime).is_some_and(|it| note(it.key))

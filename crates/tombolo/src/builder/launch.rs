@@ -18,7 +18,6 @@ use crate::node::{Node, removal};
 use crate::shared::Common;
 use crate::snapshot::{Found, Keeper};
 use crate::strict;
-use parking_lot::Mutex;
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
@@ -142,8 +141,12 @@ impl NodeBuilder {
     ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
-        let common =
-            Common::new(Arc::clone(&self.functions), self.max_memory, Arc::clone(&local.level));
+        let common = Common::new(
+            Arc::clone(&self.functions),
+            self.max_memory,
+            Arc::clone(&local.level),
+            Arc::clone(&local.is_new),
+        );
         let registry = Arc::new(Registry::default());
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
@@ -153,7 +156,6 @@ impl NodeBuilder {
             limits,
             registry: Arc::clone(&registry),
             common: common.clone(),
-            profile: Arc::clone(&local.profile),
         };
         let begin_after = self.begin.after.map(Duration::from_millis);
         let settings = Settings {
@@ -218,12 +220,13 @@ impl NodeBuilder {
         Ok(Local {
             id,
             level: Arc::new(level.unwrap_or(OLDEST_PROTOCOL).into()),
-            profile: Arc::new(Mutex::new(Profile {
+            is_new: Arc::new(level.is_none().into()),
+            profile: Profile {
                 is_new: level.is_none(),
                 zone: self.zone.take(),
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
-            })),
+            },
             clusters,
             address,
             secrets,

@@ -10,7 +10,7 @@ impl Engine {
         self.upgrade.usable_level() > 15
     }
 
-    /// Makes a new cluster write the highest level, because a collection is to expire (rule 18).
+    /// Makes a new cluster write the highest level, because a table needs it.
     pub(crate) fn take_highest_level(&self) {
         if let Err(error) = self.upgrade.raise(&self.links, PROTOCOL) {
             tracing::error!("{error}");

@@ -15,10 +15,9 @@ mod tests;
 
 use super::noise::{self, Cipher, Exchange, Forged};
 use super::profile::Profile;
-use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -61,7 +60,9 @@ pub(crate) struct Local {
     pub(crate) id: NodeId,
     /// The version of the protocol that this node writes.
     pub(crate) level: Arc<AtomicU16>,
-    pub(crate) profile: Arc<Mutex<Profile>>,
+    pub(crate) profile: Profile,
+    /// The present value of [`Profile::is_new`].
+    pub(crate) is_new: Arc<AtomicBool>,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
     /// The address at which this node can be dialled.
@@ -348,7 +349,11 @@ impl Local {
             id: self.id.clone(),
             address: self.address.clone(),
             encrypts: self.encrypts,
-            more: self.profile.lock().encode(),
+            more: Profile {
+                is_new: self.is_new.load(std::sync::atomic::Ordering::Acquire),
+                ..self.profile.clone()
+            }
+            .encode(),
         }
     }
 

@@ -496,6 +496,20 @@ impl Node {
         )
     }
 
+    /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`
+    /// if the node keeps none.
+    pub fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
+        self.snapshots.as_deref().map(Keeper::status)
+    }
+
+    /// Returns the number of writes of records that this node has in no snapshot. Those of strict
+    /// tables do not count, because their log has them. Takes the lock of each table.
+    pub fn unsaved_writes(&self) -> u64 {
+        let tables = self.engine().tables().all();
+        let merging = tables.iter().filter(|table| !table.is_strict());
+        merging.map(|it| crate::snapshot::unsaved_writes(self.snapshots.as_deref(), it)).sum()
+    }
+
     /// Sets this node's memory limit in bytes, as
     /// [`NodeBuilder::max_memory`](crate::NodeBuilder::max_memory) does. `None` removes the limit.
     pub fn set_max_memory(&self, bytes: Option<u64>) {

@@ -44,7 +44,7 @@ use tombolo_core::{
     Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table,
     TableId, TooOld,
 };
-use tombolo_data::Rules;
+use tombolo_data::{Due, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
 
 /// Parts of the node that all its tables use.
@@ -57,6 +57,7 @@ pub(crate) struct Common {
     pub(crate) lists: Lists,
     /// The level of the protocol that the node writes.
     level: Arc<AtomicU16>,
+    is_new: Arc<AtomicBool>,
     /// Cancelled when the node ends.
     pub(crate) running: CancellationToken,
 }
@@ -68,10 +69,17 @@ impl Common {
         self.level.load(std::sync::atomic::Ordering::Relaxed)
     }
 
+    /// Returns true while the cluster has no level yet, and so may take the highest.
+    #[inline]
+    pub(crate) fn is_new(&self) -> bool {
+        self.is_new.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     pub(crate) fn new(
         functions: Arc<Functions>,
         max_memory: Option<u64>,
         level: Arc<AtomicU16>,
+        is_new: Arc<AtomicBool>,
     ) -> Common {
         Common {
             mesh: Arc::default(),
@@ -80,6 +88,7 @@ impl Common {
             caches: Arc::default(),
             lists: Lists::default(),
             level,
+            is_new,
             running: CancellationToken::new(),
         }
     }
@@ -379,9 +388,14 @@ impl SharedTable {
         has_more
     }
 
-    /// Returns true if a collection has an expiry.
-    pub(crate) fn has_deadlines(&self) -> bool {
-        !tombolo_data::Records::due(&self.records, None, Millis(u64::MAX), 1).is_empty()
+    /// Returns true if the table holds what level 15 lacks, such as a collection with an expiry.
+    pub(crate) fn needs_level_16(&self) -> bool {
+        self.next_deadline(None).is_some() || self.machine.lock().keyspace().needs_level_16()
+    }
+
+    /// Returns the first deadline of a collection, or the first that follows `after`.
+    pub(crate) fn next_deadline(&self, after: Option<&Due>) -> Option<Millis> {
+        Some(tombolo_data::Records::due(&self.records, after, Millis(u64::MAX), 1).pop()?.0)
     }
 
     /// Does one step of the upkeep of collections.

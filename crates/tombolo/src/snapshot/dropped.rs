@@ -43,7 +43,9 @@ impl Keeper {
         let is_gone = |(_, id): &(String, TableId)| engine.table(*id).is_none();
         let gone: Vec<_> = self.newest.lock().keys().filter(|key| is_gone(key)).cloned().collect();
         for key in gone {
-            let Some((path, _)) = self.newest.lock().remove(&key) else { continue };
+            let Some(super::Newest { path, .. }) = self.newest.lock().remove(&key) else {
+                continue;
+            };
             match disk().remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}

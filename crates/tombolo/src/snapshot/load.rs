@@ -72,14 +72,15 @@ impl Keeper {
                 engine.carry_out(&node, effects);
                 let snapshot = TableSnapshot { at: moment(Millis(at)), bytes };
                 let key = (name.to_owned(), TableId::of(&checked.name));
-                self.newest.lock().insert(key, (path, snapshot));
+                self.newest.lock().insert(key, super::Newest { path, shown: snapshot, writes: 0 });
                 continue;
             }
             match load(engine, &path, checked) {
                 Ok((table, records)) => {
                     let age = now().0.saturating_sub(at) / 1_000;
                     tracing::info!(table = table.name(), records, age, "restored from a snapshot");
-                    self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes });
+                    let seen = table.peek(|table| table.seen());
+                    self.note(&table, TableSnapshot { at: moment(Millis(at)), bytes }, &seen);
                 }
                 Err(Unusable::Declaration(DeclareError::Dropped(table))) => {
                     tracing::info!(table, "not restored: the table was dropped later");

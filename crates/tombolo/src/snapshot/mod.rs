@@ -61,8 +61,26 @@ pub(crate) struct Keeper {
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
     shown: Mutex<SnapshotStatus>,
-    /// The newest snapshot of each fragment of each table, and its file.
-    newest: Mutex<BTreeMap<(String, TableId), (PathBuf, TableSnapshot)>>,
+    /// The newest snapshot of each fragment of each table.
+    newest: Mutex<BTreeMap<(String, TableId), Newest>>,
+}
+
+struct Newest {
+    path: PathBuf,
+    shown: TableSnapshot,
+    /// Number of all writes that the table had seen then.
+    writes: u64,
+}
+
+fn writes_in(seen: &VersionVector) -> u64 {
+    seen.iter().fold(0, |sum, (_, writes)| sum.saturating_add(writes))
+}
+
+/// Returns the number of writes to `table` since its newest snapshot, if a keeper has one.
+pub(crate) fn unsaved_writes(keeper: Option<&Keeper>, table: &SharedTable) -> u64 {
+    let key = (table.declared_name().to_owned(), table.id());
+    let saved = keeper.and_then(|keeper| Some(keeper.newest.lock().get(&key)?.writes));
+    writes_in(&table.peek(|table| table.seen())).saturating_sub(saved.unwrap_or(0))
 }
 
 /// State of a table at the time of its last snapshot. While the state is unchanged, no new snapshot
@@ -104,7 +122,7 @@ impl Keeper {
     pub(crate) fn status(&self) -> SnapshotStatus {
         let mut shown = self.shown.lock().clone();
         shown.error = self.errors.lock().values().next().cloned();
-        for ((table, _), (_, one)) in self.newest.lock().iter() {
+        for ((table, _), Newest { shown: one, .. }) in self.newest.lock().iter() {
             // The status has one entry for a table. Its age is that of the oldest fragment.
             let all =
                 shown.tables.entry(table.clone()).or_insert(TableSnapshot { bytes: 0, ..*one });
@@ -114,9 +132,10 @@ impl Keeper {
         shown
     }
 
-    fn note(&self, table: &SharedTable, snapshot: TableSnapshot) {
+    fn note(&self, table: &SharedTable, shown: TableSnapshot, seen: &VersionVector) {
         let path = path_of(&self.dir, &table.full_name());
-        self.newest.lock().insert((table.declared_name().to_owned(), table.id()), (path, snapshot));
+        let newest = Newest { path, shown, writes: writes_in(seen) };
+        self.newest.lock().insert((table.declared_name().to_owned(), table.id()), newest);
     }
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
@@ -213,8 +232,8 @@ impl Keeper {
             .map_err(|error| format!("table {:?}: {error}", table.name()));
         self.note_error(table.id(), written.as_ref().err());
         if let Some((state, bytes)) = written? {
+            self.note(table, TableSnapshot { at: moment(now()), bytes }, &state.seen);
             *saved = Some(state);
-            self.note(table, TableSnapshot { at: moment(now()), bytes });
         }
         Ok(())
     }

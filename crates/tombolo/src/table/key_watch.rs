@@ -26,6 +26,7 @@ pub struct KeyWatch {
     place: Option<Arc<Notify>>,
     /// The number of the client's line at each key.
     line: u64,
+    rank: Option<u64>,
     pause: Duration,
 }
 
@@ -47,7 +48,13 @@ impl RawTable {
                 part.watching(|table, _| Watched::new(table, part.records(), keys, part.now()));
             (part, watched)
         });
-        KeyWatch { parts: parts.collect(), place: None, line: line_of(&[]), pause: FIRST_PAUSE }
+        KeyWatch {
+            parts: parts.collect(),
+            place: None,
+            line: line_of(&[]),
+            rank: None,
+            pause: FIRST_PAUSE,
+        }
     }
 }
 
@@ -64,6 +71,12 @@ impl KeyWatch {
         assert!(self.place.is_none(), "the watch is in a line already");
         self.line = name.map_or_else(tombolo_platform::random, line_of);
         self
+    }
+
+    /// Gives the watch a place in a line that spans the nodes, unless it has waited already. It
+    /// then waits before those with a higher rank, and is also woken when others take an element.
+    pub fn set_rank(&mut self, rank: u64) {
+        self.rank = Some(rank);
     }
 
     /// Returns true if this node knows that one of the keys has changed or expired.
@@ -118,7 +131,7 @@ impl KeyWatch {
         let place = Arc::new(Notify::new());
         for (part, watched) in &self.parts {
             part.watching(|table, lines| {
-                watched.keys().for_each(|key| lines.join(key, self.line, &place));
+                watched.keys().for_each(|key| lines.join(key, self.line, self.rank, &place));
                 // A group may be gone without an arrival.
                 if watched.has_arrivals(table) || !watched.holds(part.records(), part.now()) {
                     place.notify_one();

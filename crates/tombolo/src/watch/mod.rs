@@ -13,8 +13,10 @@ pub use typed::TableWatch;
 
 use crate::table::RawTable;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use stream::Start;
+use tombolo_core::Millis;
+use tombolo_platform::timer;
 
 /// Event of a [`Watch`].
 ///
@@ -89,6 +91,15 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     Current,
 }
 
+/// Time between two looks for expiries.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// Time that such a look waits for the time of a strict table's leader.
+const BARRIER: Duration = Duration::from_secs(1);
+
+/// Milliseconds by which the deadline of a collection may have passed when it reaches a node.
+const LATE: u64 = 100;
+
 impl RawTable {
     /// Watches the table. The stream begins with the content, as [`WatchEvent::Insert`], and a
     /// [`WatchEvent::Current`]. The changes of all keys follow, on whichever node they are written.
@@ -140,6 +151,45 @@ impl RawTable {
     /// [`WatchEvent::Reset`], which signals that changes were missed, the next changes follow.
     pub fn watch_changes(&self, filter: Filter) -> Watch {
         Watch::new(self, filter, Start::Now)
+    }
+
+    /// Tells all watches of the table of each expiry within 50 milliseconds, as long as the future
+    /// runs. The table then keeps up to 16 MiB of the keys that expire in the next minute.
+    ///
+    /// The future does not keep the node running. It ends with the node, or when the table is
+    /// dropped. If it is dropped before, later expiries are told by the sweep.
+    pub fn tell_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
+        let part = Arc::clone(&self.shared);
+        let strict = Arc::downgrade(&self.handle.strict);
+        let running = part.access().running().clone();
+        let telling = async move {
+            let mut told = part.now();
+            loop {
+                let deadline = part.next_deadline(Some(&(told, Box::default())));
+                let next = [part.peek(|table| table.next_expiry()), deadline];
+                let is_due = |at| at <= part.clock_offset().to_table(crate::clock::now());
+                // The time of a strict table moves only when somebody asks for it.
+                if part.is_strict()
+                    && next.into_iter().flatten().any(is_due)
+                    && let Some(strict) = strict.upgrade()
+                {
+                    let _ = Box::pin(strict.request(&part, None, BARRIER)).await;
+                }
+                let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
+                told = part.now();
+                while part.write(|writer| writer.tell_expiries(&mut after)) {
+                    tokio::task::yield_now().await;
+                }
+                timer::sleep(LOOK).await;
+            }
+        };
+        async move { _ = running.run_until_cancelled(telling).await }
+    }
+
+    /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
+    /// of what readers do not see as nothing. Or stops that.
+    pub fn announce_upkeep(&self, announces: bool) {
+        self.shared.write(|writer| writer.keyspace.announce_upkeep(announces));
     }
 
     /// Returns the number of times that this node may have skipped writes. A node that was behind

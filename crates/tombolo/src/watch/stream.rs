@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tombolo_core::{ChangeKind, KeyChange, Kind};
-use tombolo_data::{Aspect, CollectionType, Records, Subject};
+use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject};
 use tombolo_store::Kept;
 
 /// Stream of the changes of a table's keys; see [`RawTable::watch`].
@@ -34,6 +34,7 @@ pub struct Watch {
     told: VecDeque<WatchEvent>,
     /// True if the watch emits the table's content before the changes.
     tells_content: bool,
+    tells_announcements: bool,
     /// Position in the table's content; `None` once all of it has been read.
     content: Option<Content>,
     /// Changes to emit after the events in `told`, each with the index of its fragment.
@@ -101,6 +102,7 @@ impl Watch {
             shape,
             told: VecDeque::new(),
             tells_content: !matches!(start, Start::Now),
+            tells_announcements: false,
             content: None,
             changes: VecDeque::new(),
             deadlines: None,
@@ -121,6 +123,13 @@ impl Watch {
     #[must_use]
     pub fn with_prompt_expiry(mut self) -> Watch {
         self.deadlines.get_or_insert_with(Deadlines::new);
+        self
+    }
+
+    /// Makes the watch also emit the changes of [`Announcement::RECORD`].
+    #[must_use]
+    pub fn with_announcements(mut self) -> Watch {
+        self.tells_announcements = true;
         self
     }
 
@@ -244,11 +253,18 @@ impl Watch {
                 }
                 let place = &mut self.places[index];
                 place.told = last;
-                if is_silent(&place.table, &change) {
+                let is_announcement =
+                    *change.key == *Announcement::RECORD && place.table.rules().has_collections;
+                if is_announcement && !self.tells_announcements || is_silent(&place.table, &change)
+                {
                     continue;
                 }
                 let offset = place.table.clock_offset();
-                let event = shown(&place.table, &change, self.shape, offset);
+                // A number that is back by now has an announcement of its own.
+                let has_expired = self.tells_announcements && is_expiry(&place.table, &change);
+                let counted = (!has_expired).then(|| counted(&place.table, &change, offset));
+                let event = (counted.flatten())
+                    .unwrap_or_else(|| shown(&place.table, &change, self.shape, offset));
                 let record = counted_key(&change.key).unwrap_or(&change.key);
                 self.told.extend(follow(&mut self.deadlines, record, event, offset));
                 continue;
@@ -356,9 +372,6 @@ fn follow(
 
 /// Converts a change into the event that the watch emits.
 fn shown(table: &SharedTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
-    if let Some(event) = counted(table, change, offset) {
-        return event;
-    }
     let mut seen = Some((Arc::clone(&change.value), change.expires));
     if change.contested {
         // The key has siblings. The policy is asked here, where a slow resolver delays only this
@@ -383,6 +396,10 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape, offset: ClockOff
         ChangeKind::Delete => WatchEvent::Delete { key, value, expires },
         ChangeKind::Hidden => WatchEvent::Hidden { key, value },
     }
+}
+
+fn is_expiry(table: &SharedTable, change: &KeyChange) -> bool {
+    change.kind == ChangeKind::Delete && change.expires.is_some_and(|at| at <= table.now())
 }
 
 /// Returns the event for a change of a number with increments. `None` for other changes.

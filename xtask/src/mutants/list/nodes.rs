@@ -34,6 +34,18 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "true",
     },
     Planted {
+        name: "the upkeep is notified by its effects",
+        file: "tombolo-server/src/resp/notify/mod.rs",
+        right: "table.announce_upkeep(true)",
+        wrong: "table.announce_upkeep(false)",
+    },
+    Planted {
+        name: "every waiter is the first of its line",
+        file: "tombolo-redis/src/execute/waiters.rs",
+        right: "own <= *first",
+        wrong: "own <= *first || own > *first",
+    },
+    Planted {
         name: "the next blocked client is not woken when the first leaves",
         file: "tombolo/src/shared/parts/lines.rs",
         right: "place == Some(0)",

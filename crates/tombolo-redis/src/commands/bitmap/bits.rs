@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use tombolo_data::Transaction;
+use tombolo_data::{Text, Transaction};
 
 use crate::{
     commands::arguments::{parse_integer, ranks},
@@ -41,10 +41,16 @@ pub(super) fn set_bit(value: &mut [u8], index: usize, bit: bool) {
     }
 }
 
+/// Returns the length of a string, if that decides an announcement: growth counts as a change.
+pub(super) fn length_if_announcing(at: &mut Transaction<'_>, key: &[u8]) -> usize {
+    let length = |text: Option<Text<'_>>| text.map_or(0, |text| text.bytes().len());
+    if at.is_announcing() { at.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
+}
+
 pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let index = parse_offset(args.at(2))?;
     let new = parse_bit(args.at(3), "ERR bit is not an integer or out of range")?;
-
+    let length = length_if_announcing(at, args.at(1));
     let old = at.update(
         args.at(1),
         |_| index / 8..index / 8 + 1,
@@ -55,6 +61,9 @@ pub(super) fn setbit(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
             old
         },
     )?;
+    if old != new || length <= index / 8 {
+        at.announce(b'$', "setbit", args.at(1));
+    }
     reply.integer(old.into());
     Ok(())
 }
@@ -179,35 +188,52 @@ fn find(
 }
 
 pub(super) fn bitop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let operation: fn(u8, u8) -> u8 = match args.at(1).to_ascii_lowercase().as_slice() {
-        b"and" => |one, other| one & other,
-        b"or" => |one, other| one | other,
-        b"xor" => |one, other| one ^ other,
-        // There is only one source, whose bits are inverted below.
-        b"not" if args.len() == 4 => |one, _| one,
-        b"not" => {
-            return Err(Failure::other("ERR BITOP NOT must be called with a single source key."));
-        }
+    let name = args.at(1).to_ascii_uppercase();
+    let refuse = |sources| {
+        let name = String::from_utf8_lossy(&name);
+        Err(Failure::Other(format!("ERR BITOP {name} must be called with {sources}.")))
+    };
+    // Each source but the first is folded into the result. The first joins at the end.
+    type Fold = fn(u8, u8) -> u8;
+    let or: Fold = |one, other| one | other;
+    let (fold, finish): (Fold, Fold) = match (name.as_slice(), args.len() - 3) {
+        (b"AND", 1) | (b"OR" | b"ONE", _) => (or, or),
+        (b"AND", _) => (|one, other| one & other, |first, rest| first & rest),
+        (b"XOR", _) => (|one, other| one ^ other, |first, rest| first ^ rest),
+        (b"NOT", 1) => (or, |first, _| !first),
+        (b"NOT", _) => return refuse("a single source key"),
+        (b"DIFF" | b"DIFF1" | b"ANDOR", 1) => return refuse("at least two source keys"),
+        (b"DIFF", _) => (or, |first, rest| first & !rest),
+        (b"DIFF1", _) => (or, |first, rest| !first & rest),
+        (b"ANDOR", _) => (or, |first, rest| first & rest),
         _ => return Err(Failure::Syntax),
     };
-    let mut result = at.get(args.at(3))?.unwrap_or_default();
+    let mut result = args.get(4).map_or(Ok(None), |key| at.get(key))?.unwrap_or_default();
+    // The bits that more than one source has.
+    let mut several = Vec::new();
     // Read the sources one at a time, because many large values together could fill the memory.
-    for key in args.from(4) {
+    for (key, operation) in
+        args.from(5.min(args.len())).map(|key| (key, fold)).chain([(args.at(3), finish)])
+    {
         let mut value = at.get(key)?.unwrap_or_default();
         // The shorter operand is padded with zeros.
         let length = result.len().max(value.len());
         at.charge(length as u64 / 8, length)?;
         result.resize(length, 0);
         value.resize(length, 0);
-        result.iter_mut().zip(value).for_each(|(one, other)| *one = operation(*one, other));
+        if name == b"ONE" {
+            several.resize(length, 0);
+            several.iter_mut().zip(result.iter().zip(&value)).for_each(|(it, (a, b))| *it |= a & b);
+        }
+        result.iter_mut().zip(value).for_each(|(rest, source)| *rest = operation(source, *rest));
     }
-    if args.at(1).eq_ignore_ascii_case(b"not") {
-        result.iter_mut().for_each(|byte| *byte = !*byte);
-    }
+    result.iter_mut().zip(several).for_each(|(byte, several)| *byte &= !several);
     at.delete(args.at(2))?;
     if !result.is_empty() {
         at.put(args.at(2), &result, None)?;
     }
+    at.announce(b'o', "overwritten", args.at(2));
+    at.announce(b'$', "set", args.at(2));
     reply.count(result.len());
     Ok(())
 }

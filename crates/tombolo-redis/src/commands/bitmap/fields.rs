@@ -2,7 +2,7 @@
 
 use tombolo_data::Transaction;
 
-use super::bits::{bit, parse_offset, set_bit};
+use super::bits::{bit, length_if_announcing, parse_offset, set_bit};
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Failure, Reply, parse_i64},
@@ -162,11 +162,18 @@ pub(super) fn bitfield(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             },
         )?);
     };
-    Ok(at.update(args.at(1), |_| start..end, |value| apply(operations, value, reply))?)
+    let length = length_if_announcing(at, args.at(1));
+    let change = |value: &mut [u8]| apply(operations, value, reply, length < end);
+    if at.update(args.at(1), |_| start..end, change)? {
+        at.announce(b'$', "setbit", args.at(1));
+    }
+    Ok(())
 }
 
 /// Executes operations on a string that is long enough for them, and writes their replies.
-fn apply(operations: Vec<Operation>, value: &mut [u8], reply: &mut Reply) {
+/// Returns true if one has changed it, or has written to it after it `has_grown`.
+fn apply(operations: Vec<Operation>, value: &mut [u8], reply: &mut Reply, has_grown: bool) -> bool {
+    let mut has_changed = false;
     for Operation { kind, offset, step } in operations {
         let before = kind.read(value, offset);
         let (after, shown) = match step {
@@ -194,7 +201,9 @@ fn apply(operations: Vec<Operation>, value: &mut [u8], reply: &mut Reply) {
         };
         kind.write(value, offset, after);
         reply.integer(shown);
+        has_changed |= has_grown || after != before;
     }
+    has_changed
 }
 
 /// A BITFIELD whose operations are all GET needs no write access. Each of them has three words.

@@ -14,7 +14,8 @@ pub(super) const ROWS: &[Spec] = &[
         "The number of bits that are set.", Data(bits::bitcount)),
     row("bitpos", -3, READ, ONE, "key bit [start [end [BYTE|BIT]]]",
         "The position of the first bit with a value.", Data(bits::bitpos)),
-    row("bitop", -4, WRITE, Keys(2, -1, 1), "AND|OR|XOR|NOT destkey key [key ...]",
+    row("bitop", -4, WRITE, Keys(2, -1, 1),
+        "AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destkey key [key ...]",
         "Combines strings bit by bit.", Data(bits::bitop)).needs(Access::WRITE, Access::READ),
     row("bitfield", -2, WRITE | LEADER, ONE,
         "key [GET encoding offset|[OVERFLOW WRAP|SAT|FAIL] SET encoding offset value|INCRBY \

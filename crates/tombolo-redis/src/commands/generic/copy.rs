@@ -12,6 +12,7 @@ pub(super) fn rename(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     if !at.rename(args.at(1), args.at(2))? {
         return Err(no_such_key());
     }
+    announce_rename(at, args);
     reply.ok();
     Ok(())
 }
@@ -21,8 +22,19 @@ pub(super) fn renamenx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
         return Err(no_such_key());
     }
     let moved = !at.exists(args.at(2)) && at.rename(args.at(1), args.at(2))?;
+    if moved {
+        announce_rename(at, args);
+    }
     reply.integer(moved.into());
     Ok(())
+}
+
+fn announce_rename(at: &mut Transaction<'_>, args: Args<'_>) {
+    if args.at(1) != args.at(2) {
+        at.announce(b'n', "new", args.at(2));
+        at.announce(b'g', "rename_from", args.at(1));
+        at.announce(b'g', "rename_to", args.at(2));
+    }
 }
 
 fn no_such_key() -> Failure {
@@ -66,7 +78,7 @@ pub(super) fn copy_scope(args: Args<'_>) -> Scope {
 
 pub(super) fn copy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let Options { database, replaces } = Options::parse(args)?;
-    // The option DB gets here only in a transaction, which is limited to one table.
+    // The option DB gets here only in a script, which is limited to one table.
     if database.is_some() {
         return Err(Failure::other("ERR COPY works within the selected database only"));
     }
@@ -74,6 +86,10 @@ pub(super) fn copy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         return Err(Failure::other("ERR source and destination objects are the same"));
     }
     let copied = (replaces || !at.exists(args.at(2))) && at.copy(args.at(1), args.at(2))?;
+    if copied {
+        at.announce(b'n', "new", args.at(2));
+        at.announce(b'g', "copy_to", args.at(2));
+    }
     reply.integer(copied.into());
     Ok(())
 }
@@ -84,7 +100,7 @@ pub(super) fn move_route(args: Args<'_>) -> Route {
     parse_database(args.at(2)).map(transfer).map_or(Route::Read, Route::Transfer)
 }
 
-/// MOVE in a transaction, which is limited to one table.
+/// MOVE in a script, which is limited to one table.
 pub(super) fn move_key(_: &mut Transaction<'_>, args: Args<'_>, _: &mut Reply) -> Done {
     parse_database(args.at(2))?;
     Err(Failure::NotInside("move"))

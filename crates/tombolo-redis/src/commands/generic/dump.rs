@@ -39,6 +39,8 @@ pub(super) fn restore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     if expires.is_some() {
         at.set_expiry(key, expires)?;
     }
+    at.announce(b'n', "new", key);
+    at.announce(b'g', "restore", key);
     reply.ok();
     Ok(())
 }
@@ -93,6 +95,8 @@ fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done
                 return Err(Failure::other("ERR Bad data format"));
             }
         }
+        // This one only stands for the released entries.
+        StreamItem::Consumer { name: [], seen: 0, .. } => {}
         StreamItem::Consumer { group, name, seen, active } => {
             stream.group_mut(group)?.set_consumer(Consumer { name, seen, active })?;
         }
@@ -104,6 +108,7 @@ fn write_to_stream(stream: &mut StreamMut<'_, '_>, item: StreamItem<'_>) -> Done
                 deliveries,
             })?;
         }
+        StreamItem::Producers(producers) => stream.restore_producers(producers)?,
     }
     Ok(())
 }

@@ -27,6 +27,7 @@ pub(super) fn change(
     if holds {
         // As in Redis, an expiry in the past deletes the key at once.
         at.set_expiry(args.at(1), Some(moment(when.try_into().unwrap_or(0))))?;
+        at.announce(b'g', "expire", args.at(1));
     }
     reply.integer(holds.into());
     Ok(())
@@ -41,6 +42,7 @@ pub(super) fn persist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     let expires = expiry_of(at, args.at(1)).flatten().is_some();
     if expires {
         at.set_expiry(args.at(1), None)?;
+        at.announce(b'g', "persist", args.at(1));
     }
     reply.integer(expires.into());
     Ok(())

@@ -11,7 +11,10 @@ use crate::{
 pub(super) fn del(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut deleted = 0;
     for key in args.from(1) {
-        deleted += i64::from(at.delete(key)?);
+        if at.delete(key)? {
+            at.announce(b'g', "del", key);
+            deleted += 1;
+        }
     }
     reply.integer(deleted);
     Ok(())

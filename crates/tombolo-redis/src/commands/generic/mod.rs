@@ -30,9 +30,11 @@ pub(super) const ROWS: &[Spec] = &[
     row("type", 2, READ | FAST, ONE, "key", "The type of a value.", Data(keys::type_of))
         .shows_no_content(),
     row("rename", 3, WRITE, BOTH, "key newkey", "Renames a key.", Data(copy::rename))
+        .takes_elements()
         .needs(Access::BOTH, Access::WRITE),
     row("renamenx", 3, WRITE | FAST | LEADER, BOTH, "key newkey",
         "Renames a key if the new name is free.", Data(copy::renamenx))
+        .takes_elements()
         .needs(Access::BOTH, Access::WRITE),
     row("copy", -3, WRITE, BOTH, "source destination [DB destination-db] [REPLACE]",
         "Copies the value of a key to another key.", Data(copy::copy))

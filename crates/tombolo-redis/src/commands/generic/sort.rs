@@ -212,6 +212,8 @@ pub(super) fn sort(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     at.delete(destination)?;
     let elements = found.iter().map(|it| it.as_deref().unwrap_or_default());
     at.list_mut(destination)?.push(End::Right, elements)?;
+    at.announce(b'o', "overwritten", destination);
+    at.announce(b'l', "sortstore", destination);
     reply.count(found.len());
     Ok(())
 }

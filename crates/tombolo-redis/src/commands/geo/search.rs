@@ -58,6 +58,8 @@ struct Request<'a> {
     with_position: bool,
     /// Key for the result, and true if the distances are to be its scores.
     store: Option<(&'a [u8], bool)>,
+    /// The name under which a store is announced.
+    event: &'static str,
 }
 
 struct Found<'m> {
@@ -79,6 +81,7 @@ fn length(text: Option<&[u8]>, name: &str) -> Result<f64, Failure> {
 impl<'a> Request<'a> {
     fn new() -> Request<'a> {
         Request {
+            event: "georadiusstore",
             centre: None,
             shape: None,
             unit: 1.0,
@@ -194,7 +197,7 @@ impl<'a> Request<'a> {
             false => it.member.score(),
         };
         reply.count(found.len());
-        store(at, key, found.iter().map(|it| (it.member.name(), score(it))))
+        store(at, key, self.event, found.iter().map(|it| (it.member.name(), score(it))))
     }
 
     fn write(&self, found: &[Found<'_>], reply: &mut Reply) {
@@ -239,11 +242,12 @@ pub(super) fn geosearch(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Re
 pub(super) fn geosearchstore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let members = at.members(args.at(2), SortedSet)?;
     if members.is_empty() {
-        at.delete(args.at(1))?;
+        store(at, args.at(1), "geosearchstore", std::iter::empty())?;
         reply.integer(0);
         return Ok(());
     }
-    let request = Request { store: Some((args.at(1), false)), ..Request::new() };
+    let request =
+        Request { store: Some((args.at(1), false)), event: "geosearchstore", ..Request::new() };
     request.options(&members, args.from(3), false)?.answer(at, &members, reply)
 }
 
@@ -260,7 +264,7 @@ fn around(
     if members.is_empty() {
         match Request::new().options(&members, args.from(radius + 2), true)?.store {
             Some((destination, _)) => {
-                at.delete(destination)?;
+                store(at, destination, "georadiusstore", std::iter::empty())?;
                 reply.integer(0);
             }
             None => reply.array(0),

@@ -20,13 +20,35 @@ const NO_EXPIRY: i64 = -1;
 /// The latest expiry that Redis allows for a field, in Unix milliseconds.
 const LATEST: u64 = (1 << 46) - 1;
 
-/// Parses `FIELDS count field …`, which begins at the word `from` and ends the command. Each field
-/// has `size` words: two if its value follows it.
-pub(super) fn parse_fields(
+/// The options that may stand behind the fields, as well as before them.
+const OPTIONS: &str = "nx xx gt lt fnx fxx ex px exat pxat keepttl persist";
+
+/// Parses `FIELDS count field …`, which begins at the word `from` and ends the command.
+pub(super) fn parse_fields(args: Args<'_>, from: usize) -> Result<Vec<&[u8]>, Failure> {
+    Ok(split_fields(args, from, 1, |_| false)?.0)
+}
+
+/// Parses the words from `from` on. Returns the options, and the fields. Each field has `size`
+/// words: two if its value follows it.
+pub(super) fn options_and_fields(
     args: Args<'_>,
     from: usize,
     size: usize,
-) -> Result<Vec<&[u8]>, Failure> {
+) -> Result<[Vec<&[u8]>; 2], Failure> {
+    let before = args.from(from).position(|it| it.eq_ignore_ascii_case(b"fields")).unwrap_or(0);
+    let is_option =
+        |word: &[u8]| OPTIONS.split(' ').any(|it| word.eq_ignore_ascii_case(it.as_ref()));
+    let (fields, end) = split_fields(args, from + before, size, is_option)?;
+    Ok([args.from(from).take(before).chain(args.from(end)).collect(), fields])
+}
+
+/// Returns the fields, and the position behind them. A word there must be one that `may_follow`.
+fn split_fields(
+    args: Args<'_>,
+    from: usize,
+    size: usize,
+    may_follow: impl Fn(&[u8]) -> bool,
+) -> Result<(Vec<&[u8]>, usize), Failure> {
     if !args.get(from).is_some_and(|word| word.eq_ignore_ascii_case(b"fields")) {
         let text = "ERR Mandatory argument FIELDS is missing or not at the right position";
         return Err(Failure::other(text));
@@ -34,12 +56,13 @@ pub(super) fn parse_fields(
     let count = args.get(from + 1).and_then(parse_i64).filter(|count| *count > 0);
     let text = "ERR Parameter `numFields` should be greater than 0";
     let count = count.ok_or_else(|| Failure::other(text))?;
-    let fields: Vec<&[u8]> = args.from(from + 2).collect();
-    if !fields.len().is_multiple_of(size) || (fields.len() / size) as i64 != count {
+    let words = (count as usize).saturating_mul(size);
+    let end = words.saturating_add(from + 2);
+    if end > args.len() || args.get(end).is_some_and(|word| !may_follow(word)) {
         let text = "ERR The `numfields` parameter must match the number of arguments";
         return Err(Failure::other(text));
     }
-    Ok(fields)
+    Ok((args.from(from + 2).take(words).collect(), end))
 }
 
 /// Parses the time at which a field expires.
@@ -57,6 +80,12 @@ pub(super) fn parse_time(
     when.filter(|when| *when <= LATEST).map(moment).ok_or_else(|| Failure::ExpireTime(args.name()))
 }
 
+/// Announces that fields have got an expiry, which may have passed, or have lost theirs.
+pub(super) fn announce_expiry(at: &mut Transaction<'_>, key: &[u8], when: Option<SystemTime>) {
+    let name = when.map_or("hpersist", |when| if when <= at.now() { "hdel" } else { "hexpire" });
+    at.announce(b'h', name, key);
+}
+
 /// HEXPIRE and its variants.
 pub(super) fn change(
     at: &mut Transaction<'_>,
@@ -66,13 +95,13 @@ pub(super) fn change(
 ) -> Done {
     let when = parse_time(args.at(2), kind, at.now(), args)?;
     let has_passed = when <= at.now();
-    let has_condition = !args.at(3).eq_ignore_ascii_case(b"fields");
-    let conditions = match has_condition {
-        true => Conditions::parse([args.at(3)].into_iter())?,
-        false => Conditions::default(),
-    };
-    let wanted = parse_fields(args, 3 + usize::from(has_condition), 1)?;
+    let [options, wanted] = options_and_fields(args, 3, 1)?;
+    let conditions = Conditions::parse(options.iter().copied())?;
+    if options.len() > 1 {
+        return Err(Failure::other("ERR Multiple condition flags specified"));
+    }
     let mut hash = at.hash_mut(args.at(1))?;
+    let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
         let Some(member) = hash.get(field)? else {
@@ -84,15 +113,20 @@ pub(super) fn change(
             continue;
         }
         hash.set_expiry(field, Some(when))?;
+        has_changed = true;
         // As in Redis, 2 means that the expiry was in the past and the field was deleted.
         reply.integer(if has_passed { 2 } else { 1 });
+    }
+    if has_changed {
+        announce_expiry(at, args.at(1), Some(when));
     }
     Ok(())
 }
 
 pub(super) fn hpersist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = parse_fields(args, 2, 1)?;
+    let wanted = parse_fields(args, 2)?;
     let mut hash = at.hash_mut(args.at(1))?;
+    let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
         match hash.get(field)?.as_ref().map(Member::expires) {
@@ -100,9 +134,13 @@ pub(super) fn hpersist(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             Some(None) => reply.integer(NO_EXPIRY),
             Some(Some(_)) => {
                 hash.set_expiry(field, None)?;
+                has_changed = true;
                 reply.integer(1);
             }
         }
+    }
+    if has_changed {
+        announce_expiry(at, args.at(1), None);
     }
     Ok(())
 }
@@ -114,7 +152,7 @@ pub(super) fn tell(
     reply: &mut Reply,
     kind: Expiry,
 ) -> Done {
-    let wanted = parse_fields(args, 2, 1)?;
+    let wanted = parse_fields(args, 2)?;
     let members = at.members(args.at(1), Hash)?;
     reply.array(wanted.len());
     for field in wanted {

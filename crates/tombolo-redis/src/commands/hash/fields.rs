@@ -1,13 +1,13 @@
 //! Hashes: fields with a value each.
 
-use tombolo_data::{CollectionType::Hash, Member, Transaction, TransactionError};
+use tombolo_data::{CollectionType::Hash, LongDouble, Member, Transaction, TransactionError};
 
 use crate::{
     commands::{
         arguments::{NO_NUMBER, parse_integer},
         random,
     },
-    protocol::{Args, Failure, Protocol, Reply, parse_float},
+    protocol::{Args, Failure, Protocol, Reply},
     spec::Done,
 };
 
@@ -37,12 +37,16 @@ fn set_fields(
     for pair in (2..args.len()).step_by(2) {
         new += usize::from(hash.insert(args.at(pair), args.at(pair + 1), None)?);
     }
+    at.announce(b'h', "hset", args.at(1));
     Ok(new)
 }
 
 pub(super) fn hsetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut hash = at.hash_mut(args.at(1))?;
     let is_new = hash.get(args.at(2))?.is_none() && hash.insert(args.at(2), args.at(3), None)?;
+    if is_new {
+        at.announce(b'h', "hset", args.at(1));
+    }
     reply.integer(is_new.into());
     Ok(())
 }
@@ -95,6 +99,9 @@ pub(super) fn hdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     for field in args.from(2) {
         gone += usize::from(hash.remove(field)?);
     }
+    if gone > 0 {
+        at.announce(b'h', "hdel", args.at(1));
+    }
     reply.count(gone);
     Ok(())
 }
@@ -123,12 +130,13 @@ pub(super) fn hincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         TransactionError::NotAnInteger => Failure::other("ERR hash value is not an integer"),
         error => error.into(),
     })?);
+    at.announce(b'h', "hincrby", args.at(1));
     Ok(())
 }
 
 pub(super) fn hincrbyfloat(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let by = parse_float(args.at(3)).ok_or(Failure::NotFloat)?;
-    if by.is_infinite() {
+    let by = LongDouble::parse(args.at(3)).ok_or(Failure::NotFloat)?;
+    if !by.is_finite() {
         return Err(Failure::other("ERR value is NaN or Infinity"));
     }
     let sum = at.hash_mut(args.at(1))?.add_float(args.at(2), by);
@@ -137,6 +145,7 @@ pub(super) fn hincrbyfloat(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut
         TransactionError::OutOfRange => Failure::other(NO_NUMBER),
         error => error.into(),
     })?);
+    at.announce(b'h', "hincrbyfloat", args.at(1));
     Ok(())
 }
 

@@ -82,7 +82,7 @@ pub(super) const ROWS: &[Spec] = &[
          [field ...]", "The values of fields. Can change their expiry.", Data(with_expiry::hgetex))
         .shows_content(),
     row("hsetex", -6, WRITE | FAST, ONE,
-        "key [FNX|FXX] [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL] FIELDS \
+        "key [NX|XX] [FNX|FXX] [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL] FIELDS \
          numfields field value [field value ...]", "Sets fields together with their expiry.",
         Data(with_expiry::hsetex)).routed_by(with_expiry::hsetex_route),
 ];

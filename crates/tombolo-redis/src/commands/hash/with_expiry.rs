@@ -1,11 +1,11 @@
-//! Commands on fields of a hash together with their expiry, as in Redis 8.0.
+//! Commands on fields of a hash together with their expiry, as in Redis 8 and Valkey 9.
 
 use std::time::SystemTime;
 
 use tombolo_data::{CollectionType::Hash, Member, Transaction};
 
 use super::{
-    expiry::{parse_fields, parse_time},
+    expiry::{announce_expiry, options_and_fields, parse_fields, parse_time},
     fields::reply_value,
 };
 use crate::{
@@ -38,25 +38,33 @@ fn expiry_of(member: Option<Member<'_>>) -> Option<SystemTime> {
 }
 
 pub(super) fn hgetdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = parse_fields(args, 2, 1)?;
+    let wanted = parse_fields(args, 2)?;
     let mut hash = at.hash_mut(args.at(1))?;
+    let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
         reply_value(hash.get(field)?.as_ref(), reply);
-        hash.remove(field)?;
+        has_changed |= hash.remove(field)?;
+    }
+    if has_changed {
+        at.announce(b'h', "hdel", args.at(1));
     }
     Ok(())
 }
 
 pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let option = args.at(2);
-    let (expiry, next) = match Expiry::from_word(option) {
-        Some(kind) => (NewExpiry::At(parse_time(args.at(3), kind, at.now(), args)?), 4),
-        None if option.eq_ignore_ascii_case(b"persist") => (NewExpiry::Never, 3),
-        None => (NewExpiry::Unchanged, 2),
+    let [options, wanted] = options_and_fields(args, 2, 1)?;
+    let expiry = match options[..] {
+        [] => NewExpiry::Unchanged,
+        [option] if option.eq_ignore_ascii_case(b"persist") => NewExpiry::Never,
+        [option, time] => {
+            let kind = Expiry::from_word(option).ok_or(Failure::Syntax)?;
+            NewExpiry::At(parse_time(time, kind, at.now(), args)?)
+        }
+        _ => return Err(Failure::Syntax),
     };
-    let wanted = parse_fields(args, next, 1)?;
     let mut hash = at.hash_mut(args.at(1))?;
+    let mut has_changed = false;
     reply.array(wanted.len());
     for field in wanted {
         let found = hash.get(field)?;
@@ -68,6 +76,10 @@ pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         if is_there && before != after {
             hash.set_expiry(field, after)?;
         }
+        has_changed |= is_there && (before != after || matches!(expiry, NewExpiry::At(_)));
+    }
+    if has_changed {
+        announce_expiry(at, args.at(1), expiry.after(None));
     }
     Ok(())
 }
@@ -77,25 +89,23 @@ pub(super) fn hgetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 struct Options {
     /// Condition on the fields: true if all must exist (FXX), false if none may exist (FNX).
     exist: Option<bool>,
+    /// The same for the key (XX and NX).
+    key_exists: Option<bool>,
     expiry: NewExpiry,
-    /// Position of the word `FIELDS`.
-    end: usize,
 }
 
 impl Options {
-    fn parse(args: Args<'_>, now: SystemTime) -> Result<Options, Failure> {
+    fn parse(words: &[&[u8]], args: Args<'_>, now: SystemTime) -> Result<Options, Failure> {
         let mut exist = None;
+        let mut key_exists = None;
         let mut expiry = None;
-        let mut words = args.from(2);
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let is_new = match word.to_ascii_lowercase().as_slice() {
-                b"fields" => {
-                    let end = args.len() - words.len() - 1;
-                    let expiry = expiry.unwrap_or(NewExpiry::Never);
-                    return Ok(Options { exist, expiry, end });
-                }
                 b"fnx" => exist.replace(false).is_none(),
                 b"fxx" => exist.replace(true).is_none(),
+                b"nx" => key_exists.replace(false).is_none(),
+                b"xx" => key_exists.replace(true).is_none(),
                 b"keepttl" => expiry.replace(NewExpiry::Unchanged).is_none(),
                 other => match (Expiry::from_word(other), words.next()) {
                     (Some(kind), Some(time)) => {
@@ -106,12 +116,12 @@ impl Options {
                 },
             };
             if !is_new {
-                let known = "FIELDS, or before it one of FNX and FXX, and one of EX, PX, EXAT, \
-                             PXAT and KEEPTTL";
+                let known = "one of NX and XX, one of FNX and FXX, and one of EX, PX, EXAT, PXAT \
+                             and KEEPTTL";
                 return Err(Failure::option(word, known));
             }
         }
-        Err(Failure::Syntax)
+        Ok(Options { exist, key_exists, expiry: expiry.unwrap_or(NewExpiry::Never) })
     }
 }
 
@@ -119,20 +129,23 @@ pub(super) fn hsetex_route(args: Args<'_>) -> Route {
     if has_condition(args) { Route::Leader } else { Route::Write }
 }
 
-/// Returns true if an HSETEX has a condition on its fields.
+/// Returns true if an HSETEX has a condition on its key or its fields.
 fn has_condition(args: Args<'_>) -> bool {
-    let mut options = args.from(2).take_while(|word| !word.eq_ignore_ascii_case(b"fields"));
-    options.any(|word| word.eq_ignore_ascii_case(b"fnx") || word.eq_ignore_ascii_case(b"fxx"))
+    let [options, _] = options_and_fields(args, 2, 2).unwrap_or_default();
+    let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+    options.iter().any(|word| ["nx", "xx", "fnx", "fxx"].iter().any(|name| is(word, name)))
 }
 
 pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let Options { exist, expiry, end } = Options::parse(args, at.now())?;
-    let pairs = parse_fields(args, end, 2)?;
+    let [options, pairs] = options_and_fields(args, 2, 2)?;
+    let Options { exist, key_exists, expiry } = Options::parse(&options, args, at.now())?;
     let key = args.at(1);
-    if let Some(exist) = exist {
+    if exist.or(key_exists).is_some() {
         let members = at.members(key, Hash)?;
         let mut fields = pairs.iter().step_by(2);
-        if fields.any(|field| members.get(field).is_some() != exist) {
+        if exist.is_some_and(|exist| fields.any(|field| members.get(field).is_some() != exist))
+            || key_exists == Some(members.is_empty())
+        {
             reply.integer(0);
             return Ok(());
         }
@@ -146,35 +159,43 @@ pub(super) fn hsetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
             _ => hash.insert(pair[0], pair[1], expires)?,
         };
     }
+    at.announce(b'h', "hset", key);
+    if let NewExpiry::At(when) = expiry {
+        announce_expiry(at, key, Some(when));
+    }
     reply.integer(1);
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{NewExpiry, Options, has_condition};
+    use super::{Failure, NewExpiry, Options, has_condition, options_and_fields};
     use crate::commands::deadline::moment;
     use crate::protocol::with_args;
 
+    fn parsed(line: &str) -> Result<Options, Failure> {
+        with_args(line, |args| {
+            Options::parse(&options_and_fields(args, 2, 2)?[0], args, moment(1_000))
+        })
+    }
+
     #[test]
-    fn options_of_hsetex_stand_before_the_fields() {
-        let parsed = |line| with_args(line, |args| Options::parse(args, moment(1_000)).unwrap());
-        let expected = Options { exist: None, expiry: NewExpiry::Never, end: 2 };
-        assert_eq!(parsed("hsetex k fields 1 fnx ex"), expected);
-        let expected = Options { exist: Some(false), expiry: NewExpiry::At(moment(6_000)), end: 5 };
-        assert_eq!(parsed("hsetex k EX 5 FNX FIELDS 1 f v"), expected);
-        let expected = Options { exist: Some(true), expiry: NewExpiry::Unchanged, end: 4 };
-        assert_eq!(parsed("hsetex k fxx keepttl fields 1 f v"), expected);
-        assert!(with_args("hsetex k px 5 fxx fields 1 f v", has_condition));
+    fn options_of_hsetex_stand_before_the_fields_or_behind_them() {
+        let plain = Options { exist: None, key_exists: None, expiry: NewExpiry::Never };
+        assert_eq!(parsed("hsetex k fields 1 fnx ex").unwrap(), plain);
+        let expiry = NewExpiry::At(moment(6_000));
+        let expected = Options { exist: Some(false), key_exists: Some(true), expiry };
+        assert_eq!(parsed("hsetex k EX 5 FNX XX FIELDS 1 f v").unwrap(), expected);
+        assert_eq!(parsed("hsetex k xx fields 1 f v fnx ex 5").unwrap(), expected);
+        assert!(with_args("hsetex k px 5 fields 1 f v nx", has_condition));
         assert!(!with_args("hsetex k fields 1 fxx v", has_condition));
     }
 
     #[test]
     fn options_that_contradict_each_other_are_refused() {
-        for options in ["fnx fxx", "ex 1 px 1", "ex 1 keepttl", "ex", "nonsense", "persist"] {
-            let line = format!("hsetex k {options} fields 1 f v");
-            let refusal = with_args(&line, |args| Options::parse(args, moment(1_000)).unwrap_err());
-            assert!(refusal.to_string().starts_with("ERR "), "{line}");
+        for options in ["fnx fxx", "nx xx", "ex 1 px 1", "ex 1 keepttl", "ex", "word", "persist"] {
+            let refusal = parsed(&format!("hsetex k {options} fields 1 f v")).unwrap_err();
+            assert!(refusal.to_string().starts_with("ERR "), "{options}");
         }
     }
 }

@@ -11,7 +11,18 @@ use crate::{
 /// LPUSH and RPUSH.
 pub(super) fn push(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, end: End) -> Done {
     reply.count(at.list_mut(args.at(1))?.push(end, args.from(2))?);
+    announce_push(at, args.at(1), end);
     Ok(())
+}
+
+#[inline]
+pub(super) fn announce_push(at: &mut Transaction<'_>, key: &[u8], end: End) {
+    at.announce(b'l', if end == End::Left { "lpush" } else { "rpush" }, key);
+}
+
+#[inline]
+pub(super) fn announce_pop(at: &mut Transaction<'_>, key: &[u8], end: End) {
+    at.announce(b'l', if end == End::Left { "lpop" } else { "rpop" }, key);
 }
 
 /// LPUSHX and RPUSHX.
@@ -42,7 +53,9 @@ pub(super) fn pop(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply, e
         (None, 0) => reply.null(),
         (None, _) => {}
     }
-    list.pop(end, count.unwrap_or(1), |element| reply.bulk(element))?;
+    if list.pop(end, count.unwrap_or(1), |element| reply.bulk(element))? > 0 {
+        announce_pop(at, args.at(1), end);
+    }
     Ok(())
 }
 
@@ -93,6 +106,7 @@ pub(super) fn lset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     let found = element(&list, parse_integer(args.at(2))?);
     let member = found.ok_or_else(|| Failure::other("ERR index out of range"))?;
     at.list_mut(key)?.replace(&member, args.at(3))?;
+    at.announce(b'l', "lset", key);
     reply.ok();
     Ok(())
 }
@@ -111,6 +125,7 @@ pub(super) fn linsert(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
         return Ok(());
     };
     at.list_mut(key)?.insert(rank + usize::from(is_after), args.at(4))?;
+    at.announce(b'l', "linsert", key);
     reply.count(list.len() + 1);
     Ok(())
 }
@@ -129,6 +144,9 @@ pub(super) fn lrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     };
     let mut changed = at.list_mut(key)?;
     gone.iter().try_for_each(|member| changed.remove(member))?;
+    if !gone.is_empty() {
+        at.announce(b'l', "lrem", key);
+    }
     reply.count(gone.len());
     Ok(())
 }
@@ -143,6 +161,9 @@ pub(super) fn ltrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     // Deletes what is outside of the range. Elements that stay are not written.
     for member in list.range(0..kept.start).chain(list.range(kept.end..list.len())) {
         changed.remove(&member)?;
+    }
+    if !list.is_empty() {
+        at.announce(b'l', "ltrim", key);
     }
     reply.ok();
     Ok(())

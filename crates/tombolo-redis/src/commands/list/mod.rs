@@ -47,9 +47,11 @@ pub(super) const ROWS: &[Spec] = &[
     row("lpos", -3, READ, ONE, "key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
         "The indexes of equal elements.", Data(elements::lpos)),
     row("lmove", 5, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT",
-        "Moves an element to another list.", Data(moves::lmove)).needs(Access::BOTH, Access::WRITE),
+        "Moves an element to another list.", Data(moves::lmove))
+        .takes_elements().needs(Access::BOTH, Access::WRITE),
     row("rpoplpush", 3, WRITE | LEADER, BOTH, "source destination",
         "Moves the last element to the beginning of another list.", Data(moves::rpoplpush))
+        .takes_elements()
         .needs(Access::BOTH, Access::WRITE),
     row("lmpop", -4, WRITE | LEADER, NONE, "numkeys key [key ...] LEFT|RIGHT [COUNT count]",
         "Removes elements of the first list that has any.", Data(moves::lmpop))
@@ -67,10 +69,12 @@ pub(super) const ROWS: &[Spec] = &[
         .shows_content().removes(),
     row("blmove", 6, WRITE | LEADER, BOTH, "source destination LEFT|RIGHT LEFT|RIGHT timeout",
         "Moves an element to another list. Waits for one.",
-        pop(moves::blmove, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),
+        pop(moves::blmove, waits::source, Reply::null))
+        .takes_elements().needs(Access::BOTH, Access::WRITE),
     row("brpoplpush", 4, WRITE | LEADER, BOTH, "source destination timeout",
         "Moves the last element to another list. Waits for one.",
-        pop(moves::brpoplpush, waits::source, Reply::null)).needs(Access::BOTH, Access::WRITE),
+        pop(moves::brpoplpush, waits::source, Reply::null))
+        .takes_elements().needs(Access::BOTH, Access::WRITE),
     row("blmpop", -5, WRITE | LEADER, NONE,
         "timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
         "Removes elements of the first list that has any. Waits for them.",

@@ -2,6 +2,7 @@
 
 use tombolo_data::{CollectionType::List, End, Transaction};
 
+use super::elements::{announce_pop, announce_push};
 use crate::{
     commands::{
         arguments::{parse_keys, parse_pop_count},
@@ -56,6 +57,8 @@ fn move_element(
         // Rotating a single element changes nothing. Popping it would delete the list and its
         // expiry.
         list.iter().for_each(|element| reply.bulk(element.value()));
+        announce_push(at, destination, to);
+        announce_pop(at, source, from);
         return Ok(Executed::Replied);
     }
     if list.is_empty() {
@@ -68,6 +71,8 @@ fn move_element(
     let mut taken = Vec::new();
     at.list_mut(source)?.pop(from, 1, |element| taken = element.to_vec())?;
     at.list_mut(destination)?.push(to, [&taken[..]].into_iter())?;
+    announce_push(at, destination, to);
+    announce_pop(at, source, from);
     reply.bulk(&taken);
     Ok(Executed::Replied)
 }
@@ -101,6 +106,7 @@ fn pop_several(
             reply.bulk(key);
             reply.array(count);
             list.pop(end, count, |element| reply.bulk(element))?;
+            announce_pop(at, key, end);
             return Ok(Executed::Replied);
         }
     }
@@ -122,6 +128,7 @@ pub(super) fn pop_one(
             reply.bulk(element);
         };
         if at.list_mut(key)?.pop(end, 1, see)? > 0 {
+            announce_pop(at, key, end);
             return Ok(Executed::Replied);
         }
     }

@@ -173,7 +173,7 @@ pub(super) fn store_with(
     let request = Request::parse(at, args, 2, operation)?;
     let members = request.combine(at, operation);
     reply.count(members.len());
-    store(at, args.at(1), members.iter().map(|(name, score)| (&**name, *score)))
+    store(at, args.at(1), &args.name(), members.iter().map(|(name, score)| (&**name, *score)))
 }
 
 pub(super) fn zintercard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

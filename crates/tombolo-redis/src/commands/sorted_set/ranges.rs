@@ -267,7 +267,12 @@ pub(super) fn zrangestore(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut 
     }
     let (members, ranks) = request.find(at, args, 2)?;
     let found = collect(&members, ranks, request.reverse);
-    store(at, args.at(1), found.iter().map(|member| (member.name(), member.score())))?;
+    store(
+        at,
+        args.at(1),
+        "zrangestore",
+        found.iter().map(|member| (member.name(), member.score())),
+    )?;
     reply.count(found.len());
     Ok(())
 }
@@ -276,8 +281,11 @@ pub(super) fn remove(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     let (members, ranks) = Request::new(by, false).find(at, args, 1)?;
     let mut set = at.sorted_set_mut(args.at(1))?;
     reply.count(ranks.len());
-    for member in members.range(ranks) {
+    for member in members.range(ranks.clone()) {
         set.remove(member.name())?;
+    }
+    if !ranks.is_empty() && at.is_announcing() {
+        at.announce(b'z', &args.name(), args.at(1));
     }
     Ok(())
 }

@@ -113,6 +113,9 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
             set.insert(name, after)?;
         }
     }
+    if new + changed > 0 {
+        at.announce(b'z', if options.increment { "zincr" } else { "zadd" }, args.at(1));
+    }
     match result {
         Some(score) if options.increment => reply.double(score),
         None if options.increment => reply.null(),
@@ -125,8 +128,13 @@ pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     let by = parse_score(args.at(2))?;
     let mut set = at.sorted_set_mut(args.at(1))?;
     // `decide` is called only to refuse a sum that would be NaN.
-    Options { increment: true, ..Options::default() }.decide(set.score(args.at(3))?, by)?;
-    reply.double(set.add(args.at(3), by)?);
+    let before = set.score(args.at(3))?;
+    Options { increment: true, ..Options::default() }.decide(before, by)?;
+    let after = set.add(args.at(3), by)?;
+    if before != Some(after) {
+        at.announce(b'z', "zincr", args.at(1));
+    }
+    reply.double(after);
     Ok(())
 }
 
@@ -148,14 +156,18 @@ pub(super) fn zrem(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     for name in args.from(2) {
         gone += usize::from(set.remove(name)?);
     }
+    if gone > 0 {
+        at.announce(b'z', "zrem", args.at(1));
+    }
     reply.count(gone);
     Ok(())
 }
 
-/// Stores a sorted set, replacing whatever the key holds.
+/// Stores a sorted set, replacing whatever the key holds. `event` is announced.
 pub(crate) fn store<'a>(
     at: &mut Transaction<'_>,
     key: &[u8],
+    event: &str,
     members: impl Iterator<Item = (&'a [u8], f64)>,
 ) -> Done {
     at.delete(key)?;
@@ -163,6 +175,8 @@ pub(crate) fn store<'a>(
     for (name, score) in members {
         set.insert(name, score)?;
     }
+    at.announce(b'o', "overwritten", key);
+    at.announce(b'z', event, key);
     Ok(())
 }
 
@@ -263,6 +277,9 @@ fn pop(
     for member in taken {
         set.remove(member.name())?;
         popped.push((member.name().to_vec(), member.score()));
+    }
+    if count > 0 {
+        at.announce(b'z', if end == End::Left { "zpopmin" } else { "zpopmax" }, key);
     }
     Ok(popped)
 }

@@ -1,8 +1,12 @@
 //! XADD, XTRIM, XDEL, XSETID, XLEN and XRANGE.
 
-use tombolo_data::{Keep, NewId, StreamId, StreamMut, Transaction, TransactionError};
+use tombolo_data::{
+    Keep, Message, NewId, References, StreamId, StreamMut, Transaction, TransactionError,
+};
 
 use super::ids::{existing, is, most, parse_id, parse_range, write_all, write_entry, write_id};
+use super::producers::Naming;
+use super::references::parse_references;
 use crate::{
     commands::arguments::parse_integer,
     protocol::{Args, Command, Failure, Reply},
@@ -14,7 +18,9 @@ const TRIM_LIMIT: i64 = 10_000;
 
 /// The options of XADD and XTRIM.
 #[derive(Default)]
-struct Options {
+struct Options<'a> {
+    references: Option<References>,
+    naming: Option<Naming<'a>>,
     keep: Option<Keep>,
     is_rough: bool,
     limit: Option<i64>,
@@ -23,10 +29,10 @@ struct Options {
     rest: usize,
 }
 
-impl Options {
-    fn parse(args: Args<'_>) -> Result<Options, Failure> {
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>) -> Result<Options<'a>, Failure> {
         let mut options = Options { rest: 2, ..Options::default() };
-        while let Some(word) = args.get(options.rest) {
+        while let Some(word) = args.get(options.rest).filter(|word| *word != b"*") {
             match args.get(options.rest + 1) {
                 Some(_) if is(word, "maxlen") || is(word, "minid") => options.parse_keep(args)?,
                 Some(limit) if is(word, "limit") => {
@@ -41,7 +47,18 @@ impl Options {
                     options.needs_stream = true;
                     options.rest += 1;
                 }
-                _ => break,
+                _ if options.references.is_none() && parse_references(word).is_some() => {
+                    options.references = parse_references(word);
+                    options.rest += 1;
+                }
+                _ => {
+                    let naming = is(args.at(0), "xadd").then(|| Naming::parse(args, options.rest));
+                    let Some((naming, words)) = naming.transpose()?.flatten() else { break };
+                    if options.naming.replace(naming).is_some() {
+                        return Err(syntax("IDMP/IDMPAUTO specified multiple times"));
+                    }
+                    options.rest += words;
+                }
             }
         }
         Ok(options)
@@ -85,7 +102,7 @@ impl Options {
 
     fn trim(&self, stream: &mut StreamMut<'_, '_>) -> Result<usize, Failure> {
         let Some(keep) = self.keep else { return Ok(0) };
-        Ok(stream.trim(keep, self.rough_limit())?)
+        Ok(stream.trim_heeding(keep, self.rough_limit(), self.references.unwrap_or_default())?)
     }
 }
 
@@ -104,6 +121,9 @@ fn parse_new_id(text: &[u8]) -> Result<NewId, Failure> {
 pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let options = Options::parse(args)?;
     let id = args.get(options.rest).map(parse_new_id).transpose()?;
+    if options.naming.is_some() && id.is_some_and(|id| id != NewId::Generated) {
+        return Err(syntax("IDMP/IDMPAUTO can be used only with auto-generated IDs"));
+    }
     options.check(false)?;
     let fields = args.from(options.rest + 1);
     let is_paired = fields.len() > 0 && fields.len().is_multiple_of(2);
@@ -116,16 +136,32 @@ pub(super) fn xadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         reply.null();
         return Ok(());
     }
-    let added = stream.add(id, fields);
-    if matches!(added, Err(TransactionError::IdTooLow)) {
-        return Err(Failure::other(if stream.stream()?.last_id() == StreamId::MAX {
-            "ERR The stream has exhausted the last possible ID, unable to add more items"
-        } else {
-            "ERR The ID specified in XADD is equal or smaller than the target stream top item"
-        }));
+    let add = |stream: &mut StreamMut<'_, '_>| match stream.add(id, fields.clone()) {
+        Err(TransactionError::IdTooLow) => {
+            Err(Failure::other(if stream.stream()?.last_id() == StreamId::MAX {
+                "ERR The stream has exhausted the last possible ID, unable to add more items"
+            } else {
+                "ERR The ID specified in XADD is equal or smaller than the target stream top item"
+            }))
+        }
+        added => Ok(added?),
+    };
+    let (id, is_new) = match options.naming {
+        None => (add(&mut stream)?, true),
+        Some(naming) => {
+            let name = &naming.name(fields.clone());
+            stream.add_once(Message { producer: naming.producer, name }, add)?
+        }
+    };
+    write_id(reply, id);
+    if is_new {
+        let trimmed = options.trim(&mut stream)?;
+        at.announce(b't', "xadd", args.at(1));
+        if trimmed > 0 {
+            at.announce(b't', "xtrim", args.at(1));
+        }
     }
-    write_id(reply, added?);
-    options.trim(&mut stream).map(drop)
+    Ok(())
 }
 
 pub(super) fn xtrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -134,7 +170,11 @@ pub(super) fn xtrim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         return Err(Failure::Syntax);
     }
     options.check(true)?;
-    reply.count(options.trim(&mut at.stream_mut(args.at(1))?)?);
+    let trimmed = options.trim(&mut at.stream_mut(args.at(1))?)?;
+    if trimmed > 0 {
+        at.announce(b't', "xtrim", args.at(1));
+    }
+    reply.count(trimmed);
     Ok(())
 }
 
@@ -147,7 +187,8 @@ pub(super) fn divide_xtrim(at: &mut Transaction<'_>, args: Args<'_>) -> Result<D
         Keep::From(id) => stream.range(StreamId::MIN..=id).nth(2 * PORTION).is_some(),
     });
     let limit = options.rough_limit().map(|limit| limit.min(stream.len()));
-    if !is_large || limit.is_some_and(|limit| limit <= 2 * PORTION) {
+    let heeds = options.references.is_some_and(|it| it != References::Keep);
+    if !is_large || heeds || limit.is_some_and(|limit| limit <= 2 * PORTION) {
         return Ok(None);
     }
     let left = (stream.len() - PORTION).to_string();
@@ -170,6 +211,9 @@ pub(super) fn xdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         for id in args.from(2) {
             removed += usize::from(stream.remove(parse_id(id)?)?);
         }
+    }
+    if removed > 0 {
+        at.announce(b't', "xdel", args.at(1));
     }
     reply.count(removed);
     Ok(())
@@ -209,6 +253,7 @@ pub(super) fn xsetid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     drop(stream);
     let deleted = Some(deleted).filter(|id| *id > StreamId::MIN);
     at.stream_mut(args.at(1))?.set_last_id(last, added, deleted)?;
+    at.announce(b't', "xsetid", args.at(1));
     reply.ok();
     Ok(())
 }

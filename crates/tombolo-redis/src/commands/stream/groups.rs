@@ -53,9 +53,12 @@ pub(super) fn create(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
         b"$" => stream.stream()?.last_id(),
         id => parse_id(id)?,
     };
+    let added = stream.stream()?.entries_added();
+    let read = read.map(|read| read.min(added));
     if !stream.create_group(args.at(3), after, read)? {
         return Err(Failure::other("BUSYGROUP Consumer Group name already exists"));
     }
+    at.announce(b't', "xgroup-create", args.at(2));
     reply.ok();
     Ok(())
 }
@@ -71,26 +74,40 @@ pub(super) fn setid(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
         b"$" => group.stream()?.last_id(),
         id => parse_bound(id, 0)?,
     };
-    group.move_to(after, read)?;
+    let added = group.stream()?.entries_added();
+    group.move_to(after, read.map(|read| read.min(added)))?;
+    at.announce(b't', "xgroup-setid", args.at(2));
     reply.ok();
     Ok(())
 }
 
 pub(super) fn destroy(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.integer(open(at, args, false)?.destroy_group(args.at(3))?.into());
+    let was_there = open(at, args, false)?.destroy_group(args.at(3))?;
+    if was_there {
+        at.announce(b't', "xgroup-destroy", args.at(2));
+    }
+    reply.integer(was_there.into());
     Ok(())
 }
 
 pub(super) fn createconsumer(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut stream = open(at, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
-    reply.integer(group.create_consumer(args.at(4))?.into());
+    let is_new = group.create_consumer(args.at(4))?;
+    if is_new {
+        at.announce(b't', "xgroup-createconsumer", args.at(2));
+    }
+    reply.integer(is_new.into());
     Ok(())
 }
 
 pub(super) fn delconsumer(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut stream = open(at, args, false)?;
     let mut group = stream.group_mut(args.at(3)).map_err(or_missing(|| no_group(args)))?;
-    reply.count(group.remove_consumer(args.at(4))?.unwrap_or(0));
+    let ended = group.remove_consumer(args.at(4))?;
+    if ended.is_some() {
+        at.announce(b't', "xgroup-delconsumer", args.at(2));
+    }
+    reply.count(ended.unwrap_or(0));
     Ok(())
 }

@@ -130,3 +130,12 @@ pub(super) fn wrong_options(args: Args<'_>) -> Failure {
          HELP."
     ))
 }
+
+/// Announces a consumer that the command is about to create.
+pub(super) fn announce_if_new(at: &mut Transaction<'_>, [key, group, consumer]: [&[u8]; 3]) {
+    let lacks =
+        |stream: Stream| stream.group(group).is_some_and(|it| it.consumer(consumer).is_none());
+    if at.is_announcing() && at.stream(key).is_ok_and(lacks) {
+        at.announce(b't', "xgroup-createconsumer", key);
+    }
+}

@@ -1,6 +1,6 @@
 //! XINFO.
 
-use tombolo_data::{Group, StreamId, Transaction};
+use tombolo_data::{Group, Remembering, StreamId, Transaction};
 
 use super::ids::{existing, is, most, no_group, write_all, write_entry, write_id, wrong_options};
 use crate::{
@@ -28,7 +28,11 @@ pub(super) fn stream(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     };
     let first = stream.first();
     let nodes = stream.len().div_ceil(NODE);
-    reply.map(if listed.is_some() { 9 } else { 10 });
+    let remembering = stream.remembering();
+    let [added, repeated] = stream.message_counts();
+    // Clients from before Redis 8.6 refuse a reply with further fields.
+    let has_producers = added > 0 || remembering != Remembering::default();
+    reply.map(if listed.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
     reply.field("length").count(stream.len());
     reply.field("radix-tree-keys").count(nodes);
     reply.field("radix-tree-nodes").count(nodes + 1);
@@ -36,6 +40,15 @@ pub(super) fn stream(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     write_id(reply.field("max-deleted-entry-id"), stream.max_deleted_id());
     reply.field("entries-added").unsigned(stream.entries_added());
     write_id(reply.field("recorded-first-entry-id"), first.map_or(StreamId::MIN, |it| it.id));
+    if has_producers {
+        let [producers, messages] = stream.remembered(millis(at.now()));
+        reply.field("idmp-duration").unsigned(remembering.seconds);
+        reply.field("idmp-maxsize").unsigned(remembering.messages);
+        reply.field("pids-tracked").count(producers);
+        reply.field("iids-tracked").count(messages);
+        reply.field("iids-added").unsigned(added);
+        reply.field("iids-duplicates").unsigned(repeated);
+    }
     let Some(listed) = listed else {
         reply.field("groups").count(stream.groups().count());
         reply.field("first-entry").or_null(first, write_entry);
@@ -57,10 +70,15 @@ fn write_progress(reply: &mut Reply, group: &Group<'_>) {
 /// Writes a group with its consumers, and the first `listed` pending entries of each.
 fn write_full(reply: &mut Reply, group: &Group<'_>, listed: usize) {
     let all = || StreamId::MIN..=StreamId::MAX;
-    reply.map(7);
+    let owned: usize = group.consumers().map(|it| group.pending_count_of(it.name)).sum();
+    let released = group.pending_count().saturating_sub(owned);
+    reply.map(7 + usize::from(released > 0));
     reply.field("name").bulk(group.name());
     write_progress(reply, group);
     reply.field("pel-count").count(group.pending_count());
+    if released > 0 {
+        reply.field("nacked-count").count(released);
+    }
     write_all(reply.field("pending"), group.pending(all()).take(listed), |reply, pending| {
         reply.array(4);
         write_id(reply, pending.id);

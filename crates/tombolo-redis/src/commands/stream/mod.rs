@@ -5,7 +5,9 @@ mod groups;
 mod ids;
 mod info;
 mod pending;
+mod producers;
 mod reads;
+mod references;
 
 use crate::{
     commands::waits::pop,
@@ -19,14 +21,31 @@ const SECOND: Keys = Keys(2, 2, 1);
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("xadd", -5, WRITE | FAST | LEADER, ONE,
-        "key [NOMKSTREAM] [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value \
-         [field value ...]",
+        "key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMPAUTO producer|IDMP producer message] \
+         [MAXLEN|MINID [=|~] threshold [LIMIT count]] *|id field value [field value ...]",
         "Appends an entry.", Data(entries::xadd)),
-    row("xtrim", -4, WRITE | LEADER, ONE, "key MAXLEN|MINID [=|~] threshold [LIMIT count]",
+    row("xtrim", -4, WRITE | LEADER, ONE,
+        "key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]",
         "Removes the first entries.", Data(entries::xtrim))
         .removes_in_portions(entries::divide_xtrim),
     row("xdel", -3, WRITE | FAST | LEADER, ONE, "key id [id ...]", "Removes entries.",
         Data(entries::xdel)).removes(),
+    row("xdelex", -5, WRITE | FAST | LEADER, ONE,
+        "key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+        "Removes entries, with regard to the groups.", Data(references::xdelex)).removes(),
+    row("xackdel", -6, WRITE | FAST | LEADER, ONE,
+        "key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
+        "Acknowledges pending entries, and removes them.", Data(references::xackdel)).removes(),
+    row("xnack", -7, WRITE | FAST | LEADER, ONE,
+        "key group SILENT|FAIL|FATAL IDS numids id [id ...] [RETRYCOUNT count] [FORCE]",
+        "Gives pending entries back, so that any consumer may claim them.", Data(pending::xnack)),
+    row("xcfgset", -2, WRITE | FAST | LEADER, ONE,
+        "key [IDMP-DURATION seconds] [IDMP-MAXSIZE messages]",
+        "Sets how long the messages of idempotent producers are remembered.",
+        Data(producers::xcfgset)),
+    row("xidmprecord", 5, WRITE | FAST | LEADER, ONE, "key producer message id",
+        "Remembers an entry as the message of an idempotent producer.",
+        Data(producers::xidmprecord)),
     row("xsetid", -3, WRITE | FAST | LEADER, ONE,
         "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
         "Sets the id that new entries must exceed.", Data(entries::xsetid)),
@@ -43,11 +62,12 @@ pub(super) const ROWS: &[Spec] = &[
         pop(reads::xread, reads::wait, Reply::null_array))
         .keys_found_by(reads::keys),
     row("xreadgroup", -7, WRITE | LEADER, NONE,
-        "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] \
-         id [id ...]",
+        "GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] \
+         STREAMS key [key ...] id [id ...]",
         "Delivers new or pending entries to a consumer. May wait for one.",
         pop(reads::xreadgroup, reads::wait, Reply::null_array))
         .keys_found_by(reads::keys)
+        .takes_from(reads::group)
         .needs(Access::READ, Access::READ),
     row("xack", -4, WRITE | FAST | LEADER, ONE, "key group id [id ...]",
         "Acknowledges pending entries.", Data(pending::xack)).removes(),

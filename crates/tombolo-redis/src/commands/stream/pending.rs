@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use tombolo_data::{Claimed, Group, Pending, StreamEntry, StreamId, Transaction, TransactionError};
 
 use super::ids::{SHOWN, is, no_key_or_group, or_missing, parse_id, parse_range, parse_start};
-use super::ids::{write_all, write_entry, write_id};
+use super::ids::{announce_if_new, write_all, write_entry, write_id};
 use crate::{
     commands::{arguments::parse_integer, deadline::millis},
     protocol::{Args, Failure, Reply, parse_i64, quoted},
@@ -29,6 +29,78 @@ pub(super) fn xack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         Err(error) => return Err(error.into()),
     }
     reply.count(acknowledged);
+    Ok(())
+}
+
+/// The arguments of XNACK behind its mode.
+#[derive(Default)]
+struct Release {
+    ids: Vec<StreamId>,
+    deliveries: Option<u64>,
+    is_forced: bool,
+}
+
+impl Release {
+    fn parse(args: Args<'_>) -> Result<Release, Failure> {
+        let mut release = Release::default();
+        let mut words = args.from(4);
+        while let Some(word) = words.next() {
+            if is(word, "force") {
+                release.is_forced = true;
+                continue;
+            }
+            match words.next() {
+                Some(count) if is(word, "ids") => {
+                    let count = parse_i64(count).filter(|count| *count > 0);
+                    let count = count
+                        .ok_or_else(|| Failure::other("ERR numids must be a positive integer"))?;
+                    if count as usize > words.len() {
+                        return Err(Failure::other("ERR number of IDs doesn't match numids"));
+                    }
+                    release.ids = words
+                        .by_ref()
+                        .take(count as usize)
+                        .map(parse_id)
+                        .collect::<Result<_, _>>()?;
+                }
+                Some(count) if is(word, "retrycount") => {
+                    let refusal = |_| Failure::other("ERR Invalid RETRYCOUNT value, must be >= 0");
+                    release.deliveries = Some(parse_integer(count)?.try_into().map_err(refusal)?);
+                }
+                _ => {
+                    let word = quoted(word, SHOWN);
+                    return Err(Failure::Other(format!("ERR Unrecognized XNACK option '{word}'")));
+                }
+            }
+        }
+        if release.ids.is_empty() {
+            return Err(Failure::other("ERR syntax error, expected IDS keyword"));
+        }
+        Ok(release)
+    }
+}
+
+pub(super) fn xnack(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let [key, name] = [1, 2].map(|at| args.at(at));
+    let mut opened = at.stream_mut(key)?;
+    let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
+    let counted: fn(u64) -> u64 = match args.at(3).to_ascii_lowercase().as_slice() {
+        b"silent" => |deliveries| deliveries.saturating_sub(1),
+        b"fail" => |deliveries| deliveries,
+        b"fatal" => |_| Pending::MOST_DELIVERIES,
+        _ => return Err(Failure::other("ERR mode must be SILENT, FAIL, or FATAL")),
+    };
+    let Release { ids, deliveries, is_forced } = Release::parse(args)?;
+    let stream = group.stream()?;
+    let mut released = 0;
+    for id in ids {
+        let forced = (is_forced && stream.get(id).is_some()).then_some(0);
+        if let Some(before) = group.last_delivery(id, |it| it.deliveries)?.or(forced) {
+            group.set_pending(Pending::released(id, deliveries.unwrap_or(counted(before))))?;
+            released += 1;
+        }
+    }
+    reply.count(released);
     Ok(())
 }
 
@@ -57,12 +129,13 @@ impl<'a> Wanted<'a> {
     }
 
     fn write<'p>(&self, all: impl Iterator<Item = Pending<'p>>, now: u64, reply: &mut Reply) {
-        let idle = all.filter(|pending| now.saturating_sub(pending.delivered) >= self.idle);
+        let idle = all.filter(|pending| pending.is_idle(now, self.idle));
         write_all(reply, idle.take(self.count), |reply, pending| {
             reply.array(4);
             write_id(reply, pending.id);
             reply.bulk(pending.consumer);
-            reply.unsigned(now.saturating_sub(pending.delivered));
+            let idle = now.saturating_sub(pending.delivered).cast_signed();
+            reply.integer(if pending.is_released() { -1 } else { idle });
             reply.unsigned(pending.deliveries);
         });
     }
@@ -156,6 +229,7 @@ fn write_claimed(reply: &mut Reply, entry: StreamEntry<'_>, shows_only_ids: bool
 
 pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
+    announce_if_new(at, [key, name, consumer]);
     let now = millis(at.now());
     let mut opened = at.stream_mut(key)?;
     let mut group = opened.group_mut(name).map_err(or_missing(|| no_key_or_group(key, name)))?;
@@ -173,8 +247,8 @@ pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
             group.drop_missing(id)?;
             continue;
         };
-        let before = match group.last_delivery(id)? {
-            Some((time, deliveries)) if now.saturating_sub(time) >= idle => deliveries,
+        let before = match group.last_delivery(id, |it| (it.is_idle(now, idle), it.deliveries))? {
+            Some((true, deliveries)) => deliveries,
             None if claim.is_forced => 1,
             _ => continue,
         };
@@ -191,6 +265,7 @@ pub(super) fn xclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 pub(super) fn xautoclaim(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let [key, name, consumer] = [1, 2, 3].map(|at| args.at(at));
+    announce_if_new(at, [key, name, consumer]);
     let idle = at_least_0(parse_number(args, args.at(4), "min-idle-time")?);
     let from = parse_start(args.at(5))?;
     let mut count = CLAIMED;

@@ -4,9 +4,11 @@ use std::{ops::Range, time::Duration};
 
 use tombolo_data::{CollectionType, Stream, StreamEntry, StreamId, Transaction};
 
-use super::ids::{is, most, no_key_or_group, or_missing, parse_id, write_entry, write_id};
+use super::ids::{
+    announce_if_new, is, most, no_key_or_group, or_missing, parse_id, write_entry, write_id,
+};
 use crate::{
-    commands::{arguments::parse_integer, waits::Popped},
+    commands::{arguments::parse_integer, deadline::millis, waits::Popped},
     protocol::{Args, Command, Failure, Protocol, Reply, parse_i64},
     spec::{Executed, Wait},
 };
@@ -23,6 +25,8 @@ struct Options<'a> {
     /// The group and the consumer. `None` exactly for XREAD.
     reader: Option<[&'a [u8]; 2]>,
     skips_acknowledgement: bool,
+    /// The milliseconds after CLAIM, from which on a pending entry is delivered again.
+    idle: Option<u64>,
     /// Positions of the keys. As many ids follow them.
     keys: Range<usize>,
 }
@@ -49,6 +53,8 @@ impl<'a> Options<'a> {
                     }
                     options.reader = Some([group, consumer]);
                 }
+                (Some(_), _) if is(word, "claim") && !has_group => return Err(for_groups("CLAIM")),
+                (Some(time), _) if is(word, "claim") => options.idle = Some(parse_idle(time)?),
                 _ if is(word, "noack") && has_group => options.skips_acknowledgement = true,
                 _ if is(word, "noack") => return Err(for_groups("NOACK")),
                 _ => return Err(Failure::Syntax),
@@ -58,10 +64,10 @@ impl<'a> Options<'a> {
         options.keys = keys_from(args, at + 1);
         if options.keys.is_empty() {
             let name = args.name();
-            let newest = if has_group { '>' } else { '$' };
+            let ids = if has_group { "ID or '>'" } else { "ID, '+', or '$'" };
             return Err(Failure::Other(format!(
-                "ERR Unbalanced '{name}' list of streams: for each stream key an ID or '{newest}' \
-                 must be specified."
+                "ERR Unbalanced '{name}' list of streams: for each stream key an {ids} must \
+                 be specified."
             )));
         }
         if has_group && options.reader.is_none() {
@@ -112,9 +118,22 @@ fn parse_timeout(text: &[u8]) -> Result<u64, Failure> {
     }
 }
 
+fn parse_idle(text: &[u8]) -> Result<u64, Failure> {
+    match parse_i64(text) {
+        None => Err(Failure::other("ERR min-idle-time is not an integer or out of range")),
+        Some(..0) => Err(Failure::other("ERR min-idle-time must be a positive integer")),
+        Some(millis) => Ok(millis.cast_unsigned()),
+    }
+}
+
+/// Returns the group of XREADGROUP.
+pub(super) fn group(args: Args<'_>) -> &[u8] {
+    Options::parse(args).ok().and_then(|options| options.reader).map_or(&[], |[group, _]| group)
+}
+
 /// Returns the number of words of an option before STREAMS, with its arguments.
 fn words_of(option: &[u8]) -> Option<usize> {
-    let options = [("group", 3), ("count", 2), ("block", 2), ("noack", 1)];
+    let options = [("group", 3), ("count", 2), ("block", 2), ("claim", 2), ("noack", 1)];
     options.into_iter().find(|(name, _)| is(option, name)).map(|(_, words)| words)
 }
 
@@ -188,7 +207,9 @@ pub(super) fn xreadgroup(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut R
     let options = Options::parse(args)?;
     let [name, consumer] = options.reader.ok_or(Failure::Syntax)?;
     let count = most(options.count);
+    let now = millis(at.now());
     options.read_each(args, reply, |key, id, reply| {
+        announce_if_new(at, [key, name, consumer]);
         let mut stream = at.stream_mut(key)?;
         let mut group = stream.group_mut(name).map_err(or_missing(|| {
             let missing = no_key_or_group(key, name);
@@ -197,13 +218,35 @@ pub(super) fn xreadgroup(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut R
         let after = parse_history(id)?;
         if after == StreamId::MAX {
             let is_pending = !options.skips_acknowledgement;
-            let count = group.deliver(consumer, count, is_pending, |it| write_entry(reply, it))?;
+            let count = match options.idle {
+                None => group.deliver(consumer, count, is_pending, |it| write_entry(reply, it))?,
+                Some(idle) => {
+                    let claimed = group.deliver_idle(consumer, idle, count, |it, before| {
+                        write_claimed(
+                            reply,
+                            it,
+                            [now.saturating_sub(before.delivered), before.deliveries],
+                        );
+                    })?;
+                    let see = |it: StreamEntry<'_>| write_claimed(reply, it, [0, 0]);
+                    claimed + group.deliver(consumer, count - claimed, is_pending, see)?
+                }
+            };
             return Ok((count > 0).then_some(count));
         }
         let again =
             group.deliver_again(consumer, after, count, |id, it| write_again(reply, id, it));
         Ok(Some(again?))
     })
+}
+
+/// Writes an entry for CLAIM, with the time since its last delivery and the number of these.
+fn write_claimed(reply: &mut Reply, entry: StreamEntry<'_>, numbers: [u64; 2]) {
+    reply.array(4);
+    write_id(reply, entry.id);
+    reply.array(entry.fields().count());
+    entry.fields().for_each(|word| reply.bulk(word));
+    numbers.into_iter().for_each(|number| reply.unsigned(number));
 }
 
 /// Writes a pending entry, which may have been removed.
@@ -217,7 +260,7 @@ fn write_again(reply: &mut Reply, id: StreamId, entry: Option<StreamEntry<'_>>) 
 }
 
 pub(super) fn wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
-    let Options { block: Some(millis), reader, keys, .. } = Options::parse(args)? else {
+    let Options { block: Some(millis), reader, keys, idle, .. } = Options::parse(args)? else {
         return Ok(None);
     };
     Ok(Some(Wait {
@@ -225,6 +268,7 @@ pub(super) fn wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
         // As in Redis, a timeout of 0 means waiting for ever.
         timeout: (millis > 0).then(|| Duration::from_millis(millis)),
         line: reader.map(|[group, _]| group),
+        takes_over: idle.is_some(),
         may_succeed: if reader.is_some() { may_deliver } else { has_entries },
         pin: if reader.is_some() { None } else { Some(pin) },
     }))
@@ -257,11 +301,16 @@ fn has_entries(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> 
     })
 }
 
-/// True if XREADGROUP has an entry to deliver, or has lost a group and so has to fail.
+/// True if XREADGROUP has an entry to deliver, or has lost a group and so has to fail. With CLAIM,
+/// each pending entry counts: only the leader's clock tells when it is idle.
 fn may_deliver(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
-    let Ok(Options { reader: Some([name, _]), .. }) = Options::parse(args) else { return true };
+    let Ok(Options { reader: Some([name, _]), idle, .. }) = Options::parse(args) else {
+        return true;
+    };
     places(args, keys).any(|(key, _)| {
         let Some(stream) = whole(at, key) else { return true };
-        stream.group(name).is_none_or(|group| group.next_id().is_some())
+        stream.group(name).is_none_or(|group| {
+            group.next_id().is_some() || idle.is_some() && group.pending_count() > 0
+        })
     })
 }

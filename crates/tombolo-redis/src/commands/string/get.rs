@@ -2,6 +2,7 @@
 
 use tombolo_data::{Text, Transaction, Value};
 
+use super::condition::Comparison;
 use crate::{
     commands::deadline::Expiry,
     protocol::{Args, Failure, Reply},
@@ -80,25 +81,50 @@ pub(super) fn getex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply)
     if after != before {
         at.set_expiry(args.at(1), after)?;
     }
+    match new {
+        NewExpiry::At(..) => at.announce(b'g', "expire", args.at(1)),
+        NewExpiry::Never if before.is_some() => at.announce(b'g', "persist", args.at(1)),
+        _ => {}
+    }
     Ok(())
 }
 
 pub(super) fn getdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     get(at, args, reply)?;
-    at.delete(args.at(1))?;
+    delete_if(at, args.at(1), true).map(drop)
+}
+
+/// Deletes a key if a condition `holds`. Returns true if it has deleted one.
+fn delete_if(at: &mut Transaction<'_>, key: &[u8], holds: bool) -> Result<bool, Failure> {
+    let is_deleted = holds && at.delete(key)?;
+    if is_deleted {
+        at.announce(b'g', "del", key);
+    }
+    Ok(is_deleted)
+}
+
+pub(super) fn delex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let compare = |value: Value<'_>| match value {
+        Value::Missing => Ok(false),
+        Value::String(text) => {
+            let refusal =
+                || Failure::other("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
+            Comparison::from_word(args.at(2)).ok_or_else(refusal)?.holds(text.bytes(), args.at(3))
+        }
+        _ => Err(Failure::other("ERR Key should be of string type if conditions are specified")),
+    };
+    let holds = match args.len() {
+        2 => true,
+        4 => at.whole_value(args.at(1), compare)?,
+        _ => return Err(Failure::Arity("delex")),
+    };
+    reply.integer(delete_if(at, args.at(1), holds)?.into());
     Ok(())
 }
 
-/// DELEX. Of Redis's conditions, only IFEQ is supported.
-pub(super) fn delex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let holds = match (args.get(2), args.get(3), args.len()) {
-        (None, ..) => true,
-        (Some(word), expected, 4) if word.eq_ignore_ascii_case(b"ifeq") => {
-            at.string(args.at(1), |text| text.map(Text::bytes) == expected)?
-        }
-        _ => return Err(Failure::Syntax),
-    };
-    reply.integer((holds && at.delete(args.at(1))?).into());
+pub(super) fn delifeq(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let holds = at.string(args.at(1), |text| text.map(Text::bytes) == Some(args.at(2)))?;
+    reply.integer(delete_if(at, args.at(1), holds)?.into());
     Ok(())
 }
 

@@ -1,5 +1,7 @@
 //! Commands on strings.
 
+mod bounded;
+mod condition;
 mod get;
 mod lcs;
 mod numbers;
@@ -7,14 +9,15 @@ mod ranges;
 mod set;
 
 use super::deadline::Expiry;
-use crate::spec::{ALL, BOTH, FAST, LEADER, ONE, PAIRS, READ, Run::Data, Spec, WRITE, row};
+use crate::spec::{ALL, BOTH, FAST, LEADER, NONE, ONE, PAIRS, READ, Run::Data, Spec, WRITE, row};
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Spec] = &[
     row("get", 2, READ | FAST, ONE, "key", "The value of a key.", Data(get::get)),
     row("set", -3, WRITE, ONE,
-        "key value [NX|XX|IFEQ value] [GET] [EX seconds|PX ms|EXAT unix-seconds|PXAT \
-         unix-ms|KEEPTTL]", "Sets a key, with optional conditions and expiry.", Data(set::set))
+        "key value [NX|XX|IFEQ value|IFNE value|IFDEQ digest|IFDNE digest] [GET] \
+         [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL]",
+        "Sets a key, with optional conditions and expiry.", Data(set::set))
         .needs_by(set::needs)
         .routed_by(set::route),
     row("setex", 4, WRITE, ONE, "key seconds value", "Sets a key that expires after some seconds.",
@@ -32,8 +35,24 @@ pub(super) const ROWS: &[Spec] = &[
         "Sets a key and returns its old value.", Data(set::getset)).shows_content(),
     row("getdel", 2, WRITE | FAST | LEADER, ONE, "key", "Deletes a key and returns its value.",
         Data(get::getdel)).shows_content().removes(),
-    row("delex", -2, WRITE | FAST | LEADER, ONE, "key [IFEQ value]",
-        "Deletes a key if it has a value.", Data(get::delex)).shows_content().removes(),
+    row("delex", -2, WRITE | FAST | LEADER, ONE,
+        "key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
+        "Deletes a key if its value meets a condition.", Data(get::delex))
+        .shows_content().removes(),
+    row("delifeq", 3, WRITE | FAST | LEADER, ONE, "key value", "Deletes a key if it has a value.",
+        Data(get::delifeq)).shows_content().removes(),
+    row("digest", 2, READ | FAST, ONE, "key", "A hash of a value, for IFDEQ and IFDNE.",
+        Data(condition::digest)),
+    row("msetex", -4, WRITE, NONE,
+        "numkeys key value [key value ...] [NX|XX] \
+         [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|KEEPTTL]",
+        "Sets several keys together, with a condition and an expiry.", Data(set::msetex))
+        .keys_found_by(set::counted_pairs).in_pairs().routed_by(set::msetex_route),
+    row("increx", -2, WRITE | FAST | LEADER, ONE,
+        "key [BYINT integer|BYFLOAT float] [SATURATE] [LBOUND lowerbound] [UBOUND upperbound] \
+         [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|PERSIST] [ENX]",
+        "Adds to a number within bounds, and changes its expiry.", Data(bounded::increx))
+        .shows_content(),
     row("getex", -2, WRITE | FAST, ONE,
         "key [EX seconds|PX ms|EXAT unix-seconds|PXAT unix-ms|PERSIST]",
         "The value of a key. Can change the key's expiry.", Data(get::getex)).shows_content(),

@@ -50,11 +50,13 @@ pub(super) fn setrange(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Rep
             value.len()
         },
     )?);
+    at.announce(b'$', "setrange", args.at(1));
     Ok(())
 }
 
 pub(super) fn append(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     reply.count(at.append(args.at(1), args.at(2))?);
+    at.announce(b'$', "append", args.at(1));
     Ok(())
 }
 

@@ -1,23 +1,25 @@
 //! SET and the other commands that replace strings.
 
+use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tombolo_data::{Text, Transaction};
 
+use super::condition::Comparison;
 use crate::{
     commands::deadline::Expiry,
-    protocol::{Args, Failure, Reply},
+    protocol::{Args, Failure, Reply, parse_i64},
     spec::{Access, Done, Route},
 };
 
-/// Condition of SET: the options NX, XX and IFEQ.
+/// Condition of SET: NX, XX or a comparison.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Condition<'a> {
     #[default]
     Always,
     IfAbsent,
     IfPresent,
-    IfEqual(&'a [u8]),
+    If(Comparison, &'a [u8]),
 }
 
 /// Options of SET.
@@ -32,17 +34,22 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn parse(args: Args<'a>, now: SystemTime) -> Result<Options<'a>, Failure> {
+        Options::parse_from(args, 3, now)
+    }
+
+    /// Parses the options from the word `first` on.
+    fn parse_from(args: Args<'a>, first: usize, now: SystemTime) -> Result<Options<'a>, Failure> {
         let mut options = Options::default();
         let mut expiry = None;
-        let mut words = args.from(3);
+        let mut words = args.from(first);
         while let Some(word) = words.next() {
             let is = |name: &[u8]| word.eq_ignore_ascii_case(name);
             if is(b"nx") {
                 options.require(Condition::IfAbsent)?;
             } else if is(b"xx") {
                 options.require(Condition::IfPresent)?;
-            } else if is(b"ifeq") {
-                options.require(Condition::IfEqual(words.next().ok_or(Failure::Syntax)?))?;
+            } else if let Some(comparison) = Comparison::from_word(word) {
+                options.require(Condition::If(comparison, words.next().ok_or(Failure::Syntax)?))?;
             } else if is(b"get") {
                 options.get = true;
             } else if is(b"keepttl") && expiry.is_none() {
@@ -66,7 +73,10 @@ impl<'a> Options<'a> {
 
     /// Sets the condition. As in Redis, a condition may be repeated, but not combined with another.
     fn require(&mut self, condition: Condition<'a>) -> Result<(), Failure> {
-        let is_new = self.condition == Condition::Always || self.condition == condition;
+        let is_new = match (self.condition, condition) {
+            (Condition::If(before, _), Condition::If(now, _)) => before == now,
+            (before, now) => before == Condition::Always || before == now,
+        };
         self.condition = condition;
         is_new.then_some(()).ok_or(Failure::Syntax)
     }
@@ -85,9 +95,9 @@ pub(super) fn route(args: Args<'_>) -> Route {
     if is_conditional { Route::Leader } else { Route::Write }
 }
 
-/// SET reveals the old value only with GET or IFEQ. Otherwise write access is enough.
+/// SET reveals the old value only with GET or a comparison. Otherwise write access is enough.
 pub(super) fn needs(args: Args<'_>) -> Access {
-    if args.has_option(3, "get") || args.has_option(3, "ifeq") {
+    if args.has_option(3, "get") || args.from(3).any(|word| Comparison::from_word(word).is_some()) {
         Access::BOTH
     } else {
         Access::WRITE
@@ -119,20 +129,36 @@ fn set_if(
     if options.get {
         at.string(key, |old| reply.bulk_or_null(old.map(Text::bytes)))?;
     }
-    let holds = match options.condition {
-        Condition::Always => true,
-        Condition::IfAbsent => !at.exists(key),
-        Condition::IfPresent => at.exists(key),
-        Condition::IfEqual(expected) => {
-            at.string(key, |old| old.map(Text::bytes) == Some(expected))?
-        }
-    };
+    let holds = holds(at, key, options.condition)?;
     if holds {
-        let expires =
-            if options.keep_ttl { at.value(key, |old| old.expires()) } else { options.expires };
-        at.put(key, args.at(2), expires)?;
+        put(at, key, args.at(2), options)?;
+        at.announce(b'$', "set", key);
+        if options.expires.is_some() {
+            at.announce(b'g', "expire", key);
+        }
     }
     Ok(holds)
+}
+
+#[inline]
+fn holds(at: &mut Transaction<'_>, key: &[u8], condition: Condition<'_>) -> Result<bool, Failure> {
+    match condition {
+        Condition::Always => Ok(true),
+        Condition::IfAbsent => Ok(!at.exists(key)),
+        Condition::IfPresent => Ok(at.exists(key)),
+        Condition::If(comparison, other) => at.string(key, |old| {
+            old.map_or(Ok(!comparison.wants_equal), |old| comparison.holds(old.bytes(), other))
+        })?,
+    }
+}
+
+#[inline]
+fn put(at: &mut Transaction<'_>, key: &[u8], value: &[u8], options: Options<'_>) -> Done {
+    let expires =
+        if options.keep_ttl { at.value(key, |old| old.expires()) } else { options.expires };
+    at.put(key, value, expires)?;
+    at.announce(b'o', "overwritten", key);
+    Ok(())
 }
 
 pub(super) fn setnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -154,7 +180,9 @@ pub(super) fn expiring(
     kind: Expiry,
 ) -> Done {
     let expires = kind.positive(args.at(2), at.now(), args)?;
-    at.put(args.at(1), args.at(3), Some(expires))?;
+    put(at, args.at(1), args.at(3), Options { expires: Some(expires), ..Options::default() })?;
+    at.announce(b'$', "set", args.at(1));
+    at.announce(b'g', "expire", args.at(1));
     reply.ok();
     Ok(())
 }
@@ -163,7 +191,7 @@ pub(super) fn mset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("mset"));
     }
-    put_pairs(at, args)?;
+    put_pairs(at, args, 1..args.len(), Options::default())?;
     reply.ok();
     Ok(())
 }
@@ -174,16 +202,65 @@ pub(super) fn msetnx(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
     }
     let are_free = !args.from(1).step_by(2).any(|key| at.exists(key));
     if are_free {
-        put_pairs(at, args)?;
+        put_pairs(at, args, 1..args.len(), Options::default())?;
     }
     reply.integer(are_free.into());
     Ok(())
 }
 
-fn put_pairs(at: &mut Transaction<'_>, args: Args<'_>) -> Done {
-    let mut keys = (1..args.len()).step_by(2);
-    Ok(keys.try_for_each(|key| at.put(args.at(key), args.at(key + 1), None))?)
+/// Sets the keys among these words, each to the word behind it.
+fn put_pairs(
+    at: &mut Transaction<'_>,
+    args: Args<'_>,
+    words: Range<usize>,
+    options: Options<'_>,
+) -> Done {
+    for place in words.step_by(2) {
+        let key = args.at(place);
+        put(at, key, args.at(place + 1), options)?;
+        // Redis has the other order for SET.
+        if options.expires.is_some() {
+            at.announce(b'g', "expire", key);
+        }
+        at.announce(b'$', "set", key);
+    }
+    Ok(())
 }
+
+/// Returns the positions of the keys and values of MSETEX.
+fn parse_pairs(args: Args<'_>) -> Result<Range<usize>, Failure> {
+    let count = parse_i64(args.at(1)).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let end = 2 + 2 * count.ok_or_else(|| Failure::other("ERR invalid numkeys value"))? as usize;
+    if end > args.len() {
+        return Err(Failure::other("ERR wrong number of key-value pairs"));
+    }
+    Ok(2..end)
+}
+
+pub(super) fn counted_pairs(args: Args<'_>) -> Range<usize> {
+    parse_pairs(args).unwrap_or_default()
+}
+
+pub(super) fn msetex_route(args: Args<'_>) -> Route {
+    let options = parse_pairs(args).and_then(|it| Options::parse_from(args, it.end, UNIX_EPOCH));
+    if options.is_ok_and(Options::look_first) { Route::Leader } else { Route::Write }
+}
+
+pub(super) fn msetex(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let pairs = parse_pairs(args)?;
+    let options = Options::parse_from(args, pairs.end, at.now())?;
+    if options.get || matches!(options.condition, Condition::If(..)) {
+        return Err(Failure::Syntax);
+    }
+    let mut keys = pairs.clone().step_by(2);
+    let all_hold = keys.all(|key| matches!(holds(at, args.at(key), options.condition), Ok(true)));
+    if all_hold {
+        put_pairs(at, args, pairs, options)?;
+    }
+    reply.integer(all_hold.into());
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Condition, Options};
@@ -212,7 +289,7 @@ mod tests {
         assert_eq!(expires("set k v px 5 px 6"), Some(moment(1_006)));
         assert!(parsed("set k v keepttl xx", |options| options.keep_ttl));
         parsed("set k v ifeq old", |options| {
-            assert_eq!(options.condition, Condition::IfEqual(b"old"));
+            assert!(matches!(options.condition, Condition::If(it, b"old") if it.wants_equal));
         });
     }
 

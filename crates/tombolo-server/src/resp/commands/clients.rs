@@ -5,9 +5,8 @@ use std::time::Duration;
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, Done, Group, Spec, WHILE_JOINING};
 
-use super::kill::Kind;
 use super::row::{Row, help, now};
-use super::{kill, tracking};
+use super::{filters, tracking};
 use crate::resp::clients::pause_budget::LONGEST_PAUSE;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::session::Session;
@@ -28,9 +27,10 @@ pub(super) const ROWS: &[Row] = &[
         "capability [capability ...]", "Accepted without effect: no client is redirected.")),
     now(info, Spec::server("client|info", 2, WHILE_JOINING, Group::Connection, "",
         "Details of this connection.")),
-    now(list, Spec::server("client|list", -2, ADMIN, Group::Connection,
-        "[TYPE NORMAL|MASTER|REPLICA|PUBSUB] [ID id [id ...]]", "Details of all connections.")),
-    now(kill::kill, Spec::server("client|kill", -3, ADMIN, Group::Connection,
+    now(filters::list, Spec::server("client|list", -2, ADMIN, Group::Connection,
+        "[TYPE NORMAL|MASTER|REPLICA|PUBSUB] [ID id [id ...]] [filter value ...]",
+        "Details of connections.")),
+    now(filters::kill, Spec::server("client|kill", -3, ADMIN, Group::Connection,
         "ip:port|[ID id] [ADDR ip:port] [LADDR ip:port] [TYPE type] [USER name] [MAXAGE \
          seconds] [SKIPME YES|NO]", "Closes connections.")),
     now(tracking::tracking, Spec::server("client|tracking", -3, WHILE_JOINING, Group::Connection,
@@ -129,45 +129,6 @@ fn info(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let wanted = Selection::parse(args)?;
-    session.touch();
-    let clients = session.shared.registry.clients();
-    let lines = clients.iter().filter(|client| match &wanted {
-        Selection::All => true,
-        Selection::Kind(kind) => kind.is_met(client),
-        Selection::Ids(ids) => ids.contains(&(client.id as i64)),
-    });
-    let databases = session.shared.databases();
-    let text: String = lines
-        .map(|client| format!("{}\n", client.line(&databases, session.shared.commands)))
-        .collect();
-    reply.verbatim(&text);
-    Ok(())
-}
-
-/// Selection of connections for CLIENT LIST.
-#[derive(Debug, PartialEq, Eq)]
-enum Selection {
-    All,
-    Kind(Kind),
-    Ids(Vec<i64>),
-}
-
-impl Selection {
-    fn parse(args: Args<'_>) -> Result<Selection, Failure> {
-        let Some(word) = args.get(2) else { return Ok(Selection::All) };
-        if word.eq_ignore_ascii_case(b"type") && args.len() == 4 {
-            return Kind::parse(args.at(3)).map(Selection::Kind);
-        }
-        if word.eq_ignore_ascii_case(b"id") && args.len() > 3 {
-            let ids: Option<Vec<i64>> = args.from(3).map(parse_i64).collect();
-            return ids.map(Selection::Ids).ok_or_else(|| Failure::other("ERR Invalid client ID"));
-        }
-        Err(Failure::Syntax)
-    }
-}
-
 /// Executes CLIENT REPLY.
 fn reply(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     session.wanted = match args.at(2).to_ascii_lowercase().as_slice() {
@@ -234,21 +195,7 @@ fn unpause(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 
 #[cfg(test)]
 mod tests {
-    use super::{Kind, Selection, check_name};
-    use crate::resp::commands::row::with_args;
-
-    #[test]
-    fn client_list_selects_connections() {
-        let parse = |line| with_args(line, Selection::parse);
-        assert_eq!(parse("client list").unwrap(), Selection::All);
-        assert_eq!(parse("client list type NORMAL").unwrap(), Selection::Kind(Kind::Normal));
-        assert_eq!(parse("client list type pubsub").unwrap(), Selection::Kind(Kind::Pubsub));
-        assert_eq!(parse("client list id 0 2").unwrap(), Selection::Ids(vec![0, 2]));
-        let refusal = |line| parse(line).unwrap_err().to_string();
-        assert_eq!(refusal("client list type x"), "ERR Unknown client type 'x'");
-        assert_eq!(refusal("client list id x"), "ERR Invalid client ID");
-        assert_eq!(refusal("client list foo"), "ERR syntax error");
-    }
+    use super::check_name;
 
     #[test]
     fn client_names_have_no_spaces() {

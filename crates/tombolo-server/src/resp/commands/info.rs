@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::UNIX_EPOCH;
 use std::{fmt, process};
 
 use tombolo::raw::RawTable;
@@ -26,7 +27,7 @@ pub(super) const ROWS: &[Row] = &[
         "Statistics of the server.").listed_in(&[Category::Dangerous])),
 ];
 
-type Section = fn(&Shared, &mut String) -> fmt::Result;
+type Section = fn(&Session, &mut String) -> fmt::Result;
 
 /// The smallest group of INFO sections that includes a given section, as in Redis.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
@@ -72,7 +73,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
         for (name, _, write) in SECTIONS.iter().filter(|(name, group, _)| is_wanted(name, *group)) {
             let mut lines = String::new();
             // Writing to a string cannot fail.
-            let _ = write(&session.shared, &mut lines);
+            let _ = write(session, &mut lines);
             sections.push((*name, lines));
         }
     }
@@ -82,7 +83,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-fn server(shared: &Shared, text: &mut String) -> fmt::Result {
+fn server(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let uptime = shared.started.elapsed().as_secs();
     write!(text, "redis_version:{REDIS_VERSION}\r\n")?;
     write!(text, "tombolo_version:{}\r\n", env!("CARGO_PKG_VERSION"))?;
@@ -95,28 +96,39 @@ fn server(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "tcp_port:{}\r\n", shared.port)?;
     write!(text, "server_time_usec:{}\r\n", unix_millis() * 1000)?;
     write!(text, "uptime_in_seconds:{uptime}\r\n")?;
-    write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)
+    write!(text, "uptime_in_days:{}\r\n", uptime / 86_400)?;
+    let executable = std::env::current_exe().unwrap_or_default();
+    write!(text, "executable:{}\r\n", executable.display())
 }
 
-fn clients(shared: &Shared, text: &mut String) -> fmt::Result {
+fn clients(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "connected_clients:{}\r\n", shared.registry.len())?;
     write!(text, "maxclients:{}\r\n", shared.settings.max_connections)?;
     write!(text, "blocked_clients:{}\r\n", shared.blocked.count())?;
     let [subscribed, watching] = shared.registry.subscribed_and_watching();
     write!(text, "pubsub_clients:{subscribed}\r\nwatching_clients:{watching}\r\n")?;
-    write!(text, "tracking_clients:{}\r\n", shared.notifier.caches.count())
+    write!(text, "tracking_clients:{}\r\n", shared.notifier.caches.count())?;
+    write!(text, "cluster_connections:0\r\n")
 }
 
-fn memory(shared: &Shared, text: &mut String) -> fmt::Result {
+fn memory(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let memory = shared.node.memory();
     let used = memory.used;
-    let resident = resident_bytes().unwrap_or(used);
-    let limit = memory.limit.unwrap_or(0);
-    for (name, bytes) in
-        [("used_memory", used), ("used_memory_rss", resident), ("maxmemory", limit)]
-    {
+    let resident = kernel_figure("/proc/self/status", "VmRSS:").unwrap_or(used);
+    let peak = shared.peak_memory().max(used);
+    let sizes = [
+        ("used_memory", Some(used)),
+        ("used_memory_rss", Some(resident)),
+        ("used_memory_peak", Some(peak)),
+        ("total_system_memory", kernel_figure("/proc/meminfo", "MemTotal:")),
+        ("maxmemory", Some(memory.limit.unwrap_or(0))),
+    ];
+    for (name, bytes) in sizes.into_iter().filter_map(|(name, bytes)| Some((name, bytes?))) {
         write!(text, "{name}:{bytes}\r\n{name}_human:{}\r\n", for_people(bytes))?;
     }
+    write!(text, "used_memory_peak_perc:{:.2}%\r\n", 100.0 * used as f64 / peak.max(1) as f64)?;
+    write!(text, "mem_fragmentation_bytes:{}\r\n", resident.cast_signed() - used.cast_signed())?;
+    zeros(text, "mem_clients_slaves mem_replication_backlog mem_aof_buffer active_defrag_running")?;
     write!(text, "mem_clients_normal:{}\r\n", memory.clients)?;
     write!(text, "mem_fragmentation_ratio:{:.2}\r\n", resident as f64 / used.max(1) as f64)?;
     let policy = shared.default_table().declaration().evict;
@@ -135,12 +147,17 @@ fn for_people(bytes: u64) -> String {
     }
 }
 
-/// Resident memory of the process. Known on Linux only.
-fn resident_bytes() -> Option<u64> {
-    let status = disk::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+/// Returns a size in bytes from a file of the kernel. Known on Linux only.
+fn kernel_figure(file: &str, name: &str) -> Option<u64> {
+    let status = disk::read_to_string(file).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
     Some(kibibytes * 1024)
+}
+
+/// Writes the fields that count what a node never has or does, such as forks and replicas.
+fn zeros(text: &mut String, names: &str) -> fmt::Result {
+    names.split(' ').try_for_each(|name| write!(text, "{name}:0\r\n"))
 }
 
 /// The numbered tables that exist, with their numbers.
@@ -151,7 +168,7 @@ fn databases(shared: &Shared) -> impl Iterator<Item = (usize, RawTable)> {
 
 /// Reports whether the node is loading. Clients delay their first command until loading ends. So a
 /// table that can never load, because its declarations conflict, is ignored.
-fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
+fn persistence(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let is_open = databases(shared).all(|(_, table)| table.is_writable());
     let tables = if is_open { Vec::new() } else { shared.node.status().tables };
     let loading = tables.iter().any(|table| !table.writable && table.conflict.is_none());
@@ -162,10 +179,23 @@ fn persistence(shared: &Shared, text: &mut String) -> fmt::Result {
         // Clients retry after this time, so it must not be 0.
         write!(text, "loading_eta_seconds:{}\r\n", longest.as_millis().div_ceil(1000).max(1))?;
     }
-    write!(text, "rdb_bgsave_in_progress:0\r\naof_enabled:0\r\n")
+    write!(text, "rdb_changes_since_last_save:{}\r\n", shared.node.unsaved_writes())?;
+    let snapshots = shared.node.snapshots().unwrap_or_default();
+    // As in Redis, the start counts as a save.
+    let saved = snapshots.saved_until.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+    write!(
+        text,
+        "rdb_last_save_time:{}\r\n",
+        saved.map_or(shared.start_time, |since| since.as_secs())
+    )?;
+    let status = if snapshots.error.is_some() { "err" } else { "ok" };
+    write!(text, "rdb_last_bgsave_status:{status}\r\n")?;
+    zeros(text, "rdb_bgsave_in_progress async_loading aof_enabled")?;
+    zeros(text, "aof_rewrite_in_progress aof_rewrite_scheduled")?;
+    write!(text, "aof_last_bgrewrite_status:ok\r\naof_last_write_status:ok\r\n")
 }
 
-fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
+fn stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let counters = &shared.counters;
     let counters = [
         ("total_connections_received", &counters.connections),
@@ -180,6 +210,12 @@ fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
     for (name, counter) in counters {
         write!(text, "{name}:{}\r\n", counter.load(Ordering::Relaxed))?;
     }
+    for (name, rate) in ["input", "output"].into_iter().zip(&shared.counters.bytes_per_second) {
+        let rate = rate.load(Ordering::Relaxed) as f64 / 1024.0;
+        write!(text, "instantaneous_{name}_kbps:{rate:.2}\r\n")?;
+    }
+    zeros(text, "sync_full sync_partial_ok sync_partial_err")?;
+    zeros(text, "total_forks latest_fork_usec migrate_cached_sockets")?;
     let expired: u64 = databases(shared).map(|(_, table)| table.expired()).sum();
     let memory = shared.node.memory();
     write!(text, "expired_keys:{expired}\r\nevicted_keys:{}\r\n", memory.evicted)?;
@@ -199,7 +235,7 @@ fn stats(shared: &Shared, text: &mut String) -> fmt::Result {
     write!(text, "total_error_replies:{errors}\r\n")
 }
 
-fn command_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+fn command_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     for (name, figures) in shared.statistics.used() {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let calls = load(&figures.calls);
@@ -217,12 +253,12 @@ fn command_stats(shared: &Shared, text: &mut String) -> fmt::Result {
     Ok(())
 }
 
-fn error_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+fn error_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let errors = shared.statistics.errors();
     errors.iter().try_for_each(|(code, count)| write!(text, "errorstat_{code}:count={count}\r\n"))
 }
 
-fn latency_stats(shared: &Shared, text: &mut String) -> fmt::Result {
+fn latency_stats(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     for (name, figures) in shared.statistics.used() {
         let Some(durations) = figures.durations.get() else { continue };
         let [half, most, nearly_all] = [0.5, 0.99, 0.999].map(|share| durations.percentile(share));
@@ -235,11 +271,12 @@ fn latency_stats(shared: &Shared, text: &mut String) -> fmt::Result {
 }
 
 /// Reports the processor time of the whole process. Known on Linux only.
-fn cpu(_: &Shared, text: &mut String) -> fmt::Result {
+fn cpu(_: &Session, text: &mut String) -> fmt::Result {
     let Some((user, system)) = processor_ticks() else { return Ok(()) };
     // Linux counts these times in hundredths of a second on every architecture of today.
     for (name, ticks) in [("used_cpu_sys", system), ("used_cpu_user", user)] {
         write!(text, "{name}:{}.{:02}0000\r\n", ticks / 100, ticks % 100)?;
+        write!(text, "{name}_children:0.000000\r\n")?;
     }
     Ok(())
 }
@@ -253,18 +290,23 @@ fn processor_ticks() -> Option<(u64, u64)> {
     Some((times.next()?.ok()?, times.next()?.ok()?))
 }
 
-fn cluster(_: &Shared, text: &mut String) -> fmt::Result {
+fn cluster(_: &Session, text: &mut String) -> fmt::Result {
     write!(text, "cluster_enabled:0\r\n")
 }
 
-/// Reports the role `master`, because every node takes writes.
-fn replication(shared: &Shared, text: &mut String) -> fmt::Result {
-    write!(text, "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n")?;
+fn replication(session: &Session, text: &mut String) -> fmt::Result {
+    let shared = &session.shared;
+    match session.role() {
+        "master" => write!(text, "role:master\r\n")?,
+        role => write!(text, "role:{role}\r\nmaster_link_status:up\r\nslave_read_only:0\r\n")?,
+    }
+    zeros(text, "connected_slaves master_repl_offset repl_backlog_active repl_backlog_histlen")?;
+    write!(text, "master_failover_state:no-failover\r\nmaster_replid:{}\r\n", shared.run_id)?;
     write!(text, "catching_up:{}\r\n", u8::from(!shared.node.catching_up().is_empty()))?;
     write!(text, "tombolo_links:{}\r\n", shared.node.other_nodes().len())
 }
 
-fn tombolo(shared: &Shared, text: &mut String) -> fmt::Result {
+fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     let status = shared.node.status();
     write!(text, "cluster:{}\r\n", status.cluster)?;
     write!(text, "cluster_address:{}\r\n", status.address)?;
@@ -296,7 +338,7 @@ fn strict(group: &StrictStatus, text: &mut String) -> fmt::Result {
 }
 
 /// Lists the numbered tables that are not empty, as Redis does.
-fn keyspace(shared: &Shared, text: &mut String) -> fmt::Result {
+fn keyspace(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     for (database, table) in databases(shared) {
         let Census { keys, expires, average_ttl } = Census::of(&table);
         if keys > 0 {

@@ -3,19 +3,21 @@
 //! The command stays at the front of the read buffer until it has ended. Only a blocking
 //! command is copied.
 
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use tokio::io::AsyncWriteExt;
-use tombolo_redis::Answer;
-use tombolo_redis::protocol::{Advance, Command, Outcome};
+use tombolo_redis::protocol::{Advance, Command, Failure, Outcome};
 use tombolo_redis::spec::Done;
+use tombolo_redis::{Answer, Yields};
 
 use super::Connection;
 use super::input::hung_up;
 use crate::resp::commands::row::Later;
-use crate::resp::data::{Pace, Pop, execute_long, read_answer};
+use crate::resp::data::{Behind, Pace, Pop, execute_long, read_answer};
 use crate::resp::dispatch;
 use crate::resp::dispatch::{Pipeline, Results, Sent, Step};
 use crate::resp::session::Session;
@@ -31,6 +33,7 @@ impl Connection {
         self.session.meter.read_clock(&self.session.shared.statistics);
         let mut pop = None;
         let mut blocked = None;
+        let mut behind = Behind::default();
         loop {
             if !matches!(step, Step::Done) && self.is_delayed() {
                 self.outlast_pause().await?;
@@ -38,7 +41,7 @@ impl Connection {
             let args = self.parser.args(self.read_buffer.unread());
             // A blocking command joins the line before it asks the leader, so it misses no element
             // that comes while the answer is on its way.
-            if matches!(step, Step::Call | Step::Empty)
+            if matches!(step, Step::Call | Step::Empty | Step::Behind)
                 && pop.is_none()
                 && let Ok(Some(wait)) = self.session.spec().wait(args)
             {
@@ -65,19 +68,15 @@ impl Connection {
                     self.session.table.decongested().await;
                     self.again(!self.session.table.is_paused())
                 }
-                (Step::Barrier, _) => self.after_barrier().await,
-                (Step::Long, _) => {
-                    let start = self.reply.begin(usize::MAX);
-                    let received = self.parser.args(self.read_buffer.unread());
-                    let args = self.pinned.as_deref().map_or(received, Command::args);
-                    let executed = execute_long(&mut self.session, args, &mut self.reply).await;
-                    dispatch::conclude(
-                        &mut self.session,
-                        executed.map(Step::from),
-                        start,
-                        &mut self.reply,
-                    )
+                (Step::Behind, pop) => {
+                    behind.wait(&mut self.session).await;
+                    if pop.is_some() {
+                        self.check_present().await?;
+                    }
+                    self.again(false)
                 }
+                (Step::Barrier, _) => self.after_barrier().await,
+                (Step::Long, _) => self.run_long().await,
                 (Step::BehindMessages, _) => {
                     self.send().await?;
                     self.again(false)
@@ -94,6 +93,14 @@ impl Connection {
         self.send_export().await?;
         self.end(size, true);
         Ok(())
+    }
+
+    async fn run_long(&mut self) -> Step {
+        let start = self.reply.begin(usize::MAX);
+        let received = self.parser.args(self.read_buffer.unread());
+        let args = self.pinned.as_deref().map_or(received, Command::args);
+        let executed = execute_long(&mut self.session, args, &mut self.reply).await;
+        dispatch::conclude(&mut self.session, executed.map(Step::from), start, &mut self.reply)
     }
 
     /// Sends the file if SYNC has begun one, with nothing in between. The connection closes then.
@@ -125,6 +132,8 @@ impl Connection {
         dispatch::count(&mut self.session, self.parser.args(self.read_buffer.unread()), is_last);
         self.read_buffer.consume(size);
         self.pinned = None;
+        self.session.ticket = None;
+        self.session.yields = Yields::ToAll;
         if is_last {
             self.session.touch();
             self.session.meter.report(&self.session.shared.counters);
@@ -157,23 +166,28 @@ impl Connection {
         pop: &mut Pop,
         blocked: &mut Option<Blocked>,
     ) -> io::Result<Step> {
+        pop.take_place(self.session.ticket);
         let woken = self.block(pop.wait(), blocked).await?;
         if let Ok(true) = woken {
-            // An element may have come together with the end of the input. It must stay in its
-            // list.
-            let Connection { stream, read_buffer, session, .. } = self;
-            let Session { client, shared, .. } = session;
-            return tokio::select! {
-                biased;
-                error = hung_up(stream, read_buffer, client, shared) => Err(error),
-                () = ready(()) => Ok(()),
-            }
-            .map(|()| self.again(false));
+            self.check_present().await?;
+            pop.attempts();
+            return Ok(self.again(false));
         }
         let start = self.reply.begin(usize::MAX);
         // Redis answers every blocking command that has timed out with a null array, even BLMOVE.
         let done = woken.map(|_| self.reply.null_array());
         Ok(self.conclude(done, start))
+    }
+
+    /// Fails if the client has left. An element that has come meanwhile must stay in its list.
+    async fn check_present(&mut self) -> io::Result<()> {
+        let Connection { stream, read_buffer, session, .. } = self;
+        let Session { client, shared, .. } = session;
+        tokio::select! {
+            biased;
+            error = hung_up(stream, read_buffer, client, shared) => Err(error),
+            () = ready(()) => Ok(()),
+        }
     }
 
     /// Waits for something that other clients have to do. Fails if the client leaves meanwhile.
@@ -182,22 +196,37 @@ impl Connection {
         until: impl Future<Output = T>,
         blocked: &mut Option<Blocked>,
     ) -> io::Result<T> {
-        // The client may need the earlier replies to produce what this command waits for.
-        self.send().await?;
-        self.session.barrier.expire();
-        let Connection { stream, read_buffer, session, .. } = self;
-        let left = async {
-            blocked.get_or_insert_with(|| session.shared.blocked.enter());
-            hung_up(stream, read_buffer, &session.client, &session.shared).await
+        let mut until = pin!(until);
+        let result = loop {
+            // The client may need the earlier replies to produce what this command waits for.
+            self.send().await?;
+            self.session.barrier.expire();
+            let Connection { stream, read_buffer, session, reply, .. } = self;
+            let Session { shared, client, listening, .. } = session;
+            let left = async {
+                blocked.get_or_insert_with(|| shared.blocked.enter());
+                hung_up(stream, read_buffer, client, shared).await
+            };
+            let pushed = poll_fn(|context| match client.stale.poll_any(context) {
+                Poll::Ready(()) => Poll::Ready(Ok(())),
+                Poll::Pending => listening.poll_write(context, reply),
+            });
+            tokio::select! {
+                // Polled first, so that the client counts as blocked only once it has its place in
+                // line.
+                biased;
+                result = &mut until => break result,
+                error = left => return Err(error),
+                pushed = pushed => pushed?,
+            }
         };
-        let result = tokio::select! {
-            // Polled first, so that the client counts as blocked only once it has its place in
-            // line.
-            biased;
-            result = until => result,
-            error = left => return Err(error),
-        };
-        session.meter.restart();
+        if self.session.tracking.is_some() {
+            // The writes before the element are invalidated before the reply.
+            self.session.shared.notifier.catch_up(&self.session.table);
+            let listens = self.session.listening.is_subscribed();
+            self.session.client.stale.write(listens, &mut self.reply);
+        }
+        self.session.meter.restart();
         self.hold()?;
         if self.is_delayed() {
             self.outlast_pause().await?;
@@ -250,6 +279,11 @@ impl Connection {
                     pipeline.give_back(&mut self.session);
                     self.parse_again();
                     return Step::Long;
+                }
+                Err(Failure::Behind) => {
+                    pipeline.give_back(&mut self.session);
+                    self.parse_again();
+                    return Step::Behind;
                 }
                 // The commands behind the one that failed have not run, and may still succeed.
                 Err(failure) if Answer::has_failed(&answer) => {

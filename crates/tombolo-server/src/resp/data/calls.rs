@@ -9,7 +9,8 @@ use tombolo_data::{Allowance, Meter, Transaction};
 use tombolo_redis::protocol::{Command, Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Spec};
 use tombolo_redis::{
-    Answer, Call, CommandTable, Ended, Header, Host, Notes, PROCEDURE, Source, serve,
+    Announces, Answer, Call, CommandTable, Ended, Header, Host, Notes, PROCEDURE, Source, Waiters,
+    serve,
 };
 
 use crate::resp::kill::Kill;
@@ -64,6 +65,7 @@ pub(crate) fn script_header<'a>(
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
+    waiters: &Waiters,
     transaction: &mut Transaction<'_>,
     call: &[u8],
 ) -> Vec<u8> {
@@ -77,7 +79,7 @@ pub(crate) fn procedure(
     let kill = Kill::default();
     let is_killed = &|| node.upgrade().is_some_and(|node| kill.has_come(&node));
     let text_of = &|reference: &[u8]| text_of(&*node.upgrade()?, reference);
-    serve(transaction, &Host { commands, is_killed, text_of }, call)
+    serve(transaction, &Host { commands, is_killed, text_of, waiters: Some(waiters) }, call)
 }
 
 /// Lets the leader of `table` execute a call, and returns its answer once this node has the writes,
@@ -198,12 +200,15 @@ pub(crate) fn read_answer<'a>(
 #[inline]
 pub(super) fn take_notes(session: &mut Session, notes: &mut Notes) {
     session.meter.looked_up(notes);
-    if notes.are_of_scripts() {
-        take_notes_of_scripts(session, notes);
+    if let Some((ticket, rank)) = session.ticket.as_mut().zip(notes.rank) {
+        ticket.rank = Some(rank);
+    }
+    if notes.has_more() {
+        take_further_notes(session, notes);
     }
 }
 
-fn take_notes_of_scripts(session: &mut Session, notes: &mut Notes) {
+fn take_further_notes(session: &mut Session, notes: &mut Notes) {
     let shared = &session.shared;
     for refusal in &notes.refused {
         session.was_refused(refusal);
@@ -247,18 +252,21 @@ pub(crate) async fn catch_up(
     }
 }
 
-/// Lets the leader of any table execute one command, which may take long.
+/// Lets the leader of any table execute one command, which may take long. It waits for no other
+/// client.
 pub(crate) async fn write_to(
     session: &mut Session,
     table: &RawTable,
     words: &[&[u8]],
+    announces: Announces,
     unless_changed: &[&KeyWatch],
 ) -> Result<Done, WriteError> {
     // The caller has the words, and they are copied twice here.
     session
         .hold(3 * words.iter().map(|word| word.len()).sum::<usize>())
         .or(Err(Refused::TooLarge))?;
-    let mut call = Call::new(&Header::default());
+    let mut call =
+        Call::new(&Header { manners: session.announcing(announces), ..Header::default() });
     call.push(words.iter().copied().collect::<Command>().args());
     let answer = ask_leader(session, table, &call, Pace::Long, unless_changed).await?;
     Ok(Answer::parse(&answer).and_then(|mut answer| match answer.replies.next() {

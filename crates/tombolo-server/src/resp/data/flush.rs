@@ -2,6 +2,7 @@
 
 use tombolo::raw::RawTable;
 use tombolo::{Refused, WriteError};
+use tombolo_redis::Announces;
 use tombolo_redis::spec::Done;
 
 use super::calls::{catch_up, write_to};
@@ -14,7 +15,7 @@ const PORTION: (usize, usize) = (256, 256 << 10);
 /// so the keys then go in portions. Those of a strict table never do.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     session.shared.notifier.flushes(table);
-    match write_to(session, table, &[b"flushdb"], &[]).await {
+    match write_to(session, table, &[b"flushdb"], Announces::Nothing, &[]).await {
         Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) if !table.is_strict() => {}
         flushed => return flushed.map_err(|error| session.shared.failure_of(error))?,
     }
@@ -36,7 +37,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
                 words.push(key);
             }
             let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-            let deleted = write_to(session, table, &words, &[]).await;
+            let deleted = write_to(session, table, &words, Announces::Nothing, &[]).await;
             deleted.map_err(|error| session.shared.failure_of(error))??;
         }
         if cursor == 0 {

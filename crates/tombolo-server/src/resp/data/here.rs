@@ -42,7 +42,7 @@ pub(crate) fn execute_here(
     let start = reply.len();
     let mut notes = Notes::default();
     let text_of = &|reference: &[u8]| text_of(&shared.node, reference);
-    let host = Host { text_of, ..Host::new(shared.commands) };
+    let host = Host { text_of, waiters: Some(&shared.waiters), ..Host::new(shared.commands) };
     let mut run = |transaction: &mut Transaction<'_>| {
         // The transaction runs again if another thread has changed what it read.
         reply.truncate(start);
@@ -70,7 +70,7 @@ pub(crate) fn execute_here(
             }
         }
     };
-    if !executed.as_ref().is_err_and(Failure::asks_for_long_run) {
+    if !executed.as_ref().is_err_and(|it| it.asks_for_long_run() || matches!(it, Failure::Behind)) {
         take_notes(session, &mut notes);
     }
     executed.map(Some)

@@ -60,7 +60,7 @@ async fn attempt(
     let stored = Stored::named_by(&session.shared, spec, args);
     let rights = session.rights();
     let header = script_header(session, reply.protocol, &rights, stored.iter().map(Stored::source));
-    let mut call = Call::new(&Header { selected, ..header });
+    let mut call = Call::new(&Header { selected, manners: session.manners(), ..header });
     call.push(args);
     let mut declared = Declared::default();
     declared.add(session, spec, args)?;

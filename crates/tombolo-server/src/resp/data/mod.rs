@@ -9,14 +9,17 @@
 //!   (`pop`).
 //! - MOVE and COPY to another database are several such steps (`transfer`).
 
+mod behind;
 mod calls;
 mod declared;
 mod flush;
 mod here;
 mod long;
+mod place;
 mod pop;
 mod transfer;
 
+pub(super) use behind::Behind;
 pub(super) use calls::{
     Pace, ask_leader, catch_up, header, pass_on, procedure, read, read_answer, script_header,
 };

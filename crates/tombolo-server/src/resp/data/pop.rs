@@ -9,9 +9,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_data::Transaction;
+use tombolo_redis::Ticket;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;
 
+use super::place::Place;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::failure::{dropped, of_call};
 use crate::resp::session::Session;
@@ -27,6 +29,10 @@ pub(crate) struct Pop {
     keys: Range<usize>,
     may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     watch: KeyWatch,
+    /// The name of the line at each key, if the command competes with others.
+    line: Option<Vec<u8>>,
+    /// The place in the leader's lines, between two attempts.
+    place: Option<Place>,
     deadline: Option<Instant>,
     unblocked: oneshot::Receiver<Unblock>,
 }
@@ -40,8 +46,10 @@ impl Pop {
         args: Args<'_>,
     ) -> Result<Pop, Failure> {
         session.hold(3 * args.size() + PLACE * wait.keys.len())?;
+        session.ticket = wait.line.and_then(|_| session.new_ticket());
         let table = session.table.clone();
-        let watch = table.watch_keys(wait.keys.clone().map(|at| args.at(at))).in_line(wait.line);
+        let watch = table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
+        let watch = watch.in_line(wait.line.filter(|_| !wait.takes_over));
         let command = match wait.pin {
             Some(pin) => table.look(|at| pin(at, args)),
             None => args.from(0).collect(),
@@ -52,6 +60,8 @@ impl Pop {
             keys: wait.keys,
             may_succeed: wait.may_succeed,
             watch,
+            line: wait.line.map(<[u8]>::to_vec),
+            place: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
             unblocked: session.client.expect_unblock(),
         })
@@ -60,6 +70,19 @@ impl Pop {
     /// The words for all further attempts.
     pub(crate) fn command(&self) -> Arc<Command> {
         Arc::clone(&self.command)
+    }
+
+    /// Takes the ticket of an attempt that has found nothing.
+    pub(crate) fn take_place(&mut self, ticket: Option<Ticket>) {
+        if let Some(ticket @ Ticket { rank: Some(rank), .. }) = ticket {
+            self.watch.set_rank(rank);
+            self.place = Some(Place::new(self.table.clone(), ticket));
+        }
+    }
+
+    /// Notes that another attempt follows.
+    pub(crate) fn attempts(&mut self) {
+        self.place.take().into_iter().for_each(Place::hand_over);
     }
 
     /// Waits until another attempt may succeed. Returns false if the command's time is over.
@@ -71,7 +94,15 @@ impl Pop {
                 None => pending().await,
             }
         };
-        let Pop { table, command, keys, may_succeed, watch, .. } = self;
+        let Pop { table, command, keys, may_succeed, watch, line, place, .. } = self;
+        let kept = async {
+            let Some((place, line)) = place.as_ref().zip(line.as_ref()) else {
+                return pending().await;
+            };
+            place
+                .keep(|| keys.clone().map(|at| command.args().at(at).to_vec()).collect(), line)
+                .await
+        };
         let may_succeed = || table.look(|at| may_succeed(at, command.args(), keys.clone()));
         let arrived = async {
             let mut is_here = may_succeed();
@@ -103,6 +134,7 @@ impl Pop {
             // The timeout comes first, so that elements which others take cannot put it off.
             () = over => Ok(false),
             arrived = arrived => arrived.map(|()| true),
+            never = kept => match never {},
             // Elements may arrive on the other nodes, so the client must go there.
             outage = table.next_outage() => Err(of_call(outage, Duration::ZERO)),
         }

@@ -3,19 +3,30 @@
 //! No transaction spans two tables, so a move has two steps. The copy is written and acknowledged
 //! first, so that no failure can lose the value. Then the original is deleted, unless it has
 //! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
+//! A copy may be consumed before that, so a move makes the other writers of the key wait.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 use tombolo::raw::RawTable;
 use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
-use tombolo_redis::{Call, Ended, Header};
+use tombolo_redis::{Announces, Call, Ended, Header};
 
 use super::calls::{Pace, catch_up, read, read_answer, write_to};
+use super::place::Place;
 use crate::databases::has_keys;
 use crate::resp::session::Session;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
-const ATTEMPTS: usize = 16;
+const ATTEMPTS: usize = 64;
+
+/// The time for which a move holds its key, besides four times that of its last attempt.
+const HOLD: Duration = Duration::from_secs(2);
+
+/// The longest time for which it does.
+const LONGEST_HOLD: Duration = Duration::from_secs(60);
 
 /// A value in the form of DUMP, with its expiry in milliseconds since the Unix epoch or 0.
 #[derive(PartialEq)]
@@ -64,13 +75,31 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
         let text = "WRONGTYPE the other database is kind=bag, is typed or has fragments";
         return Err(Failure::other(text));
     }
+    let mut term = HOLD;
     for _ in 0..ATTEMPTS {
+        let _held = if transfer.moves { hold(session, from, term).await? } else { None };
+        let began = Instant::now();
         if let Some(is_done) = attempt(session, &there, [from, to], &transfer).await? {
             reply.integer(is_done.into());
             return Ok(());
         }
+        term = LONGEST_HOLD.min(HOLD + 4 * began.elapsed());
     }
     Err(Failure::other("TRYAGAIN other clients keep changing the key; it was not moved"))
+}
+
+/// Makes the other writers of a key wait for `term` at most, once no other move does so.
+async fn hold(session: &Session, key: &[u8], term: Duration) -> Result<Option<Place>, Failure> {
+    while let Some(ticket) = session.new_ticket() {
+        let held = Place::hold(session.table.clone(), ticket, key, term).await;
+        let refusal =
+            |_| Failure::other("TRYAGAIN the cluster has not answered; the key was not moved");
+        match held.map_err(refusal)? {
+            None => sleep(Duration::from_millis(2)).await,
+            held => return Ok(held),
+        }
+    }
+    Ok(None)
 }
 
 /// Returns true if the key was transferred, and `None` if it has changed meanwhile.
@@ -88,7 +117,8 @@ async fn attempt(
     let expires = value.expires.to_string();
     let mut restore = vec![b"restore", to, expires.as_bytes(), &value.bytes, b"absttl"];
     restore.extend(transfer.replaces.then_some(&b"replace"[..]));
-    match write_to(session, there, &restore, &[])
+    let announces = if transfer.moves { Announces::Move } else { Announces::Copy };
+    match write_to(session, there, &restore, announces, &[])
         .await
         .map_err(|it| session.shared.failure_of(it))?
     {
@@ -98,7 +128,7 @@ async fn attempt(
     if !transfer.moves {
         return Ok(Some(true));
     }
-    let stopped = match write_to(session, &here, &[b"del", from], &[&original]).await {
+    let stopped = match write_to(session, &here, &[b"del", from], announces, &[&original]).await {
         Ok(Ok(())) => return Ok(Some(true)),
         Err(WriteError::Refused(Refused::Changed)) => Ok(None),
         Ok(Err(failure)) => Err(failure),
@@ -116,7 +146,7 @@ async fn take_back(session: &mut Session, there: &RawTable, key: &[u8], copy: &D
     if Dump::read(session, there, key).await?.as_ref() != Some(copy) {
         return Ok(());
     }
-    match write_to(session, there, &[b"del", key], &[&unchanged]).await {
+    match write_to(session, there, &[b"del", key], Announces::Commands, &[&unchanged]).await {
         Err(WriteError::Refused(Refused::Changed)) => Ok(()),
         deleted => deleted.map_err(|error| session.shared.failure_of(error))?,
     }

@@ -142,18 +142,18 @@ impl Pause {
     }
 }
 
-/// The table that a write of the current command goes to.
+/// The table that a write of the current command goes to. Of several, a paused one.
 #[inline]
 fn written_table(session: &Session) -> &RawTable {
-    let place = session.queue.as_ref().and_then(|queue| queue.place.as_ref());
-    place.map_or(&session.table, |place| &place.table)
+    let tables = session.queue.iter().flat_map(|queue| queue.tables());
+    tables.max_by_key(|table| table.is_paused()).unwrap_or(&session.table)
 }
 
 /// True if a command may write to the selected table.
 pub(super) fn may_write(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     match run_of(spec) {
         Run::OnData => writes(spec, args, Stored::named_by(&session.shared, spec, args).as_ref()),
-        Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.writes),
+        Run::Exec => session.queue.as_ref().is_some_and(|queue| queue.may_write()),
         Run::Now(_) | Run::Later(_) | Run::Waits(_) | Run::Multi => spec.has(WRITE),
     }
 }

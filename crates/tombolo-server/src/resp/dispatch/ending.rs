@@ -25,6 +25,8 @@ pub(crate) enum Step {
     Long,
     /// The command waits until the messages of earlier scripts are published.
     BehindMessages,
+    /// The command waits for other clients, which came first.
+    Behind,
     /// A blocking command has found no element.
     Empty,
     /// The command goes on in this function.
@@ -58,6 +60,7 @@ pub(crate) fn conclude(
     match attempted {
         Ok(Step::Done) => replace_if_failed(session, Ok(()), start, reply),
         Ok(step) => return step,
+        Err(Failure::Behind) => return Step::Behind,
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
     session.wanted.end(reply, start);

@@ -1,22 +1,27 @@
 //! EXEC. The commands on data run together, as a part of a pipeline's call. The others, such as
 //! PUBLISH, run on this node once the call has been answered.
+//!
+//! No call spans two tables. The commands of further tables are calls of their own, and so are
+//! those behind MOVE, COPY to another database and FLUSHALL. Each runs at the place of its first
+//! command.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::mem::take;
 
 use tombolo::raw::{KeyWatch, RawTable};
-use tombolo_redis::protocol::{Args, Failure, Reply};
-use tombolo_redis::spec::{Done, FLUSHES, READ, Spec};
-use tombolo_redis::{Notes, spec};
+use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
+use tombolo_redis::spec::{Done, FLUSHES, READ, Spec, WRITE};
+use tombolo_redis::{Answer, Call, Ended, Header, Notes, spec};
 
 use super::checks::{check, reads_strict_table};
 use super::ending::replace_if_failed;
 use super::results::Results;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
-use crate::resp::data::{Declared, catch_up, execute_here, execute_long, header, pass_on};
+use crate::resp::data::{Behind, Declared, Pace, ask_leader, catch_up, execute_here, execute_long};
+use crate::resp::data::{header, pass_on, read, read_answer, script_header, transfer};
 use crate::resp::session::Session;
-use crate::resp::session::queue::Queue;
+use crate::resp::session::queue::{Queue, Queued};
 use crate::resp::session::watches::Watches;
 use crate::resp::sources::{Stored, note_use};
 
@@ -40,6 +45,54 @@ impl Exec {
         }
     }
 
+    /// Makes a transaction of a later part of another one.
+    fn of_part(queue: Queue) -> Exec {
+        Exec {
+            queue: Box::new(queue),
+            watches: Watches::default(),
+            declared: Declared::default(),
+            is_aborted: false,
+        }
+    }
+
+    /// Runs a later part of a transaction, and returns the replies of its commands.
+    async fn run_part(
+        mut self,
+        session: &mut Session,
+        protocol: Protocol,
+    ) -> Result<VecDeque<Vec<u8>>, Failure> {
+        let mut pace = if self.queue.is_long { Pace::Long } else { Pace::Short };
+        let mut behind = Behind::default();
+        loop {
+            let stored = self.begin(session).await?;
+            let rights = session.rights();
+            let header =
+                script_header(session, protocol, &rights, stored.iter().map(Stored::source));
+            let mut call = Call::new(&Header { manners: session.manners(), ..header }.for_exec());
+            call.push_raw(self.queue.on_data.bytes());
+            let table = session.table.clone();
+            let answer = match self.queue.writes {
+                true => ask_leader(session, &table, &call, pace, &[])
+                    .await
+                    .map_err(|error| session.shared.failure_of(error))?,
+                false => read(session, &table, call, pace).await?,
+            };
+            match read_answer(session, &answer) {
+                Ok(Answer { replies, notes }) => {
+                    self.take_notes(session, &notes).await;
+                    let replied = replies.filter_map(|ended| match ended {
+                        Ended::Replied(bytes) => Some(bytes.to_vec()),
+                        Ended::Nothing => None,
+                    });
+                    return Ok(replied.collect());
+                }
+                Err(Failure::Behind) => behind.wait(session).await,
+                Err(Failure::Long) if pace == Pace::Short => pace = Pace::Long,
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
     /// Reverses [`Exec::take`], for another attempt.
     pub(super) fn give_back(self, session: &mut Session) {
         assert!(session.queue.is_none(), "no command runs between two attempts of an EXEC");
@@ -54,7 +107,7 @@ impl Exec {
     /// Returns true if the transaction only writes data, and depends on nothing else.
     pub(super) fn is_plain(&self) -> bool {
         let Queue { writes, is_spoiled, order, .. } = &*self.queue;
-        let is_on_data = order.iter().all(|(_, own)| own.is_none());
+        let is_on_data = order.iter().all(|(_, how)| matches!(how, Queued::First));
         *writes && !is_spoiled && is_on_data && self.watches.tables().next().is_none()
     }
 
@@ -66,6 +119,12 @@ impl Exec {
         if queue.is_spoiled {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return Err(Failure::other(text));
+        }
+        if !queue.put_first(|table| watches.tables().any(|it| it.name() == table.name())) {
+            return Err(Failure::other(
+                "EXECABORT WATCH cannot guard writes to two watched databases, nor writes behind \
+                 MOVE, COPY DB or FLUSHALL; use a transaction for each",
+            ));
         }
         if let Some(place) = &queue.place {
             session.select(place.clone());
@@ -130,7 +189,7 @@ impl Exec {
         ran: &mut Results<'_>,
         reply: &mut Reply,
     ) -> Done {
-        let Queue { home, order, .. } = *self.queue;
+        let Queue { home, order, later, .. } = *self.queue;
         session.select(home);
         ran.check()?;
         if self.is_aborted {
@@ -140,17 +199,40 @@ impl Exec {
         let own = session.command;
         let start = reply.len();
         reply.array(order.len());
-        for (spec, command) in order {
+        let mut unrun = later.into_iter();
+        let mut parts = Vec::new();
+        for (spec, how) in order {
             session.command = Some(spec);
             session.meter.count(spec);
-            let Some(command) = command else {
-                match ran.take() {
-                    Some(replied) => pass_on(session, spec, replied, reply),
-                    None => reply.null(),
+            match how {
+                Queued::First => {
+                    match ran.take() {
+                        Some(replied) => pass_on(session, spec, replied, reply),
+                        None => reply.null(),
+                    }
+                    continue;
                 }
-                continue;
-            };
-            execute_own(session, command.args(), start, reply).await;
+                Queued::Later(index) => {
+                    if let Some(part) = (index == parts.len()).then(|| unrun.next()).flatten() {
+                        let limit = session.shared.settings.max_reply;
+                        let part = Exec::of_part(part);
+                        let ran = match reply.len() - start > limit {
+                            true => Err(Failure::ReplyTooLarge(limit)),
+                            false => Box::pin(part.run_part(session, reply.protocol)).await,
+                        };
+                        parts.push(ran.map_err(|failure| failure.to_string()));
+                    }
+                    match &mut parts[index] {
+                        Ok(replies) => {
+                            pass_on(session, spec, &replies.pop_front().unwrap_or_default(), reply)
+                        }
+                        Err(error) => {
+                            pass_on(session, spec, format!("-{error}\r\n").as_bytes(), reply)
+                        }
+                    }
+                }
+                Queued::Alone(command) => execute_own(session, command.args(), start, reply).await,
+            }
             session.hold(reply.held())?;
             session.meter.read_clock(&session.shared.statistics);
             session.give_way().await;
@@ -208,6 +290,7 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
         match run_of(spec) {
             Run::Now(run) => run(session, args, reply),
             Run::Later(run) | Run::Waits(run) => run(session, args, reply).await,
+            Run::OnData if spec.has(WRITE) => Box::pin(transfer(session, args, reply)).await,
             Run::OnData => {
                 let header = header(session, reply.protocol);
                 match execute_here(session, &header, spec, None, args, reply) {

@@ -6,13 +6,12 @@
 //! A later transaction travels too if it is in the input from its MULTI to its EXEC, and has only
 //! commands that could travel alone. It is queued as any other once the call has been answered.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use tombolo::{Refused, WriteError};
 use tombolo_redis::protocol::{Args, Commands, Failure, Protocol, Reply};
-use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
+use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, Header, Notes, spec};
 
 use super::checks::{begins_long, is_client_paused};
@@ -20,7 +19,7 @@ use super::ending::{Step, conclude, received, show_to_monitors};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
-use crate::level15::lacks_references;
+use crate::level15::may_lead_at_level_15;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
@@ -50,8 +49,6 @@ pub(crate) struct Pipeline {
     travelling: Prefix,
     /// The texts that the commands name. `None` if no command is a script.
     stored: Option<Vec<Stored>>,
-    /// The command on each key. Empty unless keyspace notifications are on.
-    notified: HashMap<Vec<u8>, u16>,
     /// True if no further command may join.
     is_closed: bool,
 }
@@ -97,9 +94,7 @@ impl Pipeline {
         let mut pipeline = Pipeline::default();
         if let Run::Exec = run_of(spec) {
             let exec = Exec::take(session);
-            pipeline.is_closed = !exec.is_plain()
-                || !takes_transactions(session)
-                || pipeline.hides_event_of(session, &exec);
+            pipeline.is_closed = !exec.is_plain() || !takes_transactions(session);
             pipeline.exec = Some(exec);
             pipeline.specs.push(spec);
             pipeline.let_all_travel();
@@ -108,7 +103,6 @@ impl Pipeline {
         assert!(session.queue.is_none(), "a command after MULTI is queued, and does not travel");
         // A NOLOOP client must learn for each write whether it has changed its keys.
         pipeline.is_closed = session.tracking.as_ref().is_some_and(|it| it.options.skips_own);
-        pipeline.is_closed |= pipeline.hides_event(session, spec, args);
         pipeline.push(spec, args, Stored::named_by(&session.shared, spec, args), true);
         pipeline
     }
@@ -159,11 +153,7 @@ impl Pipeline {
         let stored = Stored::named_by(&session.shared, spec, args);
         let writes = writes(spec, args, stored.as_ref());
         // A client's cache is told of its reads on this node.
-        let joins = if writes {
-            !self.hides_event(session, spec, args)
-        } else {
-            session.tracking.is_none()
-        };
+        let joins = writes || session.tracking.is_none();
         if joins {
             self.push(spec, args, stored, writes);
         }
@@ -208,34 +198,6 @@ impl Pipeline {
         }
     }
 
-    /// Notes the keys of a write. Returns true if another command in the pipeline has one of them:
-    /// notifications would then tell only the result of both. Equal commands on one collection
-    /// are one event anyway.
-    fn hides_event(&mut self, session: &Session, spec: &Spec, args: Args<'_>) -> bool {
-        use Group::{Geo, Hash, List, Set, SortedSet, Stream};
-        let may_repeat = matches!(spec.group, Geo | Hash | List | Set | SortedSet | Stream);
-        let mut is_other = |key: &[u8]| {
-            let before = self.notified.insert(key.to_vec(), spec.number);
-            before.is_some_and(|before| before != spec.number || !may_repeat)
-        };
-        // A script may write any key.
-        let is_script = matches!(spec.run, spec::Run::Script(_));
-        session.shared.notifier.notices.classes().any()
-            && (is_script || spec.keys_of(args).any(&mut is_other))
-    }
-
-    /// Calls [`Pipeline::hides_event`] for the writes of a transaction.
-    fn hides_event_of(&mut self, session: &Session, exec: &Exec) -> bool {
-        let mut hides = false;
-        if session.shared.notifier.notices.classes().any() {
-            let _ = exec.queue().each_on_data(|spec, args| {
-                hides |= spec.has(WRITE) && self.hides_event(session, spec, args);
-                Ok(())
-            });
-        }
-        hides
-    }
-
     /// Executes the commands as one call in the selected table, or in that of the transaction.
     pub(crate) async fn send(
         &mut self,
@@ -259,10 +221,12 @@ impl Pipeline {
         let table = session.table.clone();
         let answer = match &self.exec {
             None => ask_leader(session, &table, &call, pace, &[]).await,
-            Some(exec) if exec.queue().writes => match exec.watches_for(session, &table).await? {
-                Some(watches) => ask_leader(session, &table, &call, pace, &watches).await,
-                None => Err(Refused::Changed.into()),
-            },
+            Some(exec) if exec.queue().may_write() => {
+                match exec.watches_for(session, &table).await? {
+                    Some(watches) => ask_leader(session, &table, &call, pace, &watches).await,
+                    None => Err(Refused::Changed.into()),
+                }
+            }
             Some(exec) => {
                 let mut sent = Sent::Idle;
                 if exec.queue().place.is_some() {
@@ -290,7 +254,7 @@ impl Pipeline {
 
     /// Encodes the commands that travel, behind those of the session's transaction.
     fn call(&self, session: &Session, protocol: Protocol, pace: Pace) -> Call {
-        let brings_texts = pace == Pace::Long || lacks_references(&session.shared.node);
+        let brings_texts = pace == Pace::Long || may_lead_at_level_15(&session.shared.node);
         let source = if brings_texts { Stored::source } else { Stored::reference };
         let rights = self.stored.as_ref().map(|_| session.rights());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
@@ -303,7 +267,7 @@ impl Pipeline {
         let shift = queued.map_or(0, <[u8]>::len);
         let later = self.execs.iter().map(|exec| shift + exec.start..shift + exec.end);
         let execs = queued.map(|_| 0..shift).into_iter().chain(later).collect();
-        let mut call = Call::new(&Header { execs, ..header });
+        let mut call = Call::new(&Header { execs, manners: session.manners(), ..header });
         call.push_raw(queued.unwrap_or_default());
         call.push_raw(&self.commands.bytes()[..self.travelling.bytes]);
         call

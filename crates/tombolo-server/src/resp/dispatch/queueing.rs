@@ -1,6 +1,6 @@
 //! The commands between MULTI and EXEC.
 
-use crate::resp::session::queue::Queue;
+use crate::resp::session::queue::{Queue, Queued};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec;
 use tombolo_redis::spec::{Done, READ, Route, ScriptKind, Spec, WRITE};
@@ -53,12 +53,14 @@ fn spoil(session: &mut Session) {
 }
 
 fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
-    let is_on_data = spec.has(READ | WRITE);
-    if is_on_data {
-        let is_alone = matches!(spec.route(args), Route::Transfer(_));
-        if is_alone || !matches!(run_of(spec), Run::OnData) {
-            return Err(Failure::NotInside(spec.name));
-        }
+    let is_transfer = spec.has(WRITE) && matches!(spec.route(args), Route::Transfer(_));
+    let is_own = !matches!(run_of(spec), Run::OnData);
+    let spans_tables = is_transfer || is_own && spec.name == "flushall";
+    let is_on_data = spec.has(READ | WRITE) && !spans_tables;
+    if is_on_data && is_own {
+        return Err(Failure::NotInside(spec.name));
+    }
+    if is_on_data || is_transfer {
         session.check_has_keys()?;
     }
     let writes = is_on_data && may_write(session, spec, args);
@@ -73,18 +75,18 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
         _ => row_of(spec).and_then(|row| row.script_at),
     };
     queue.scripts.extend(script_at.map(|at| args.at(at).to_vec()));
-    if !is_on_data {
-        queue.order.push((spec, Some(args.from(0).collect())));
+    if is_on_data {
+        queue.push(
+            Selected { table: table.clone(), number: *number },
+            spec,
+            args,
+            [writes, is_long],
+        );
         return Ok(());
     }
-    let place =
-        queue.place.get_or_insert_with(|| Selected { table: table.clone(), number: *number });
-    if place.table.name() != table.name() {
-        return Err(Failure::OneDatabase);
+    if spans_tables {
+        queue.open_from = Some(queue.later.len());
     }
-    queue.on_data.push(args.from(0));
-    queue.order.push((spec, None));
-    queue.writes |= writes;
-    queue.is_long |= is_long;
+    queue.order.push((spec, Queued::Alone(args.from(0).collect())));
     Ok(())
 }

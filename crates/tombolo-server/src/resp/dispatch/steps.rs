@@ -2,8 +2,8 @@
 
 use tombolo_data::Order;
 use tombolo_redis::protocol::{Args, Failure, Reply, quoted};
-use tombolo_redis::spec;
 use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
+use tombolo_redis::{Header, Manners, spec};
 
 use super::checks::{begins_long, check, is_client_paused, is_table_paused, reads_strict_table};
 use super::ending::{Step, conclude, received, show_to_monitors};
@@ -143,15 +143,18 @@ fn on_data(
         Route::Write => Some(Order::Table),
         Route::Leader => Some(Order::Leader),
     };
+    let has_manners = order.is_some() || session.shared.notifier.notices.classes().has(b'm');
+    let manners = if has_manners { session.manners() } else { Manners::default() };
     let executed = if let spec::Run::Script(_) = spec.run {
         let stored = Stored::named_by(&session.shared, spec, args);
         let order = order.filter(|_| writes(spec, args, stored.as_ref()));
         let rights = session.rights();
         let header =
             script_header(session, reply.protocol, &rights, stored.iter().map(Stored::reference));
-        execute_here(session, &header, spec, order, args, reply)?
+        execute_here(session, &Header { manners, ..header }, spec, order, args, reply)?
     } else {
-        execute_here(session, &header(session, reply.protocol), spec, order, args, reply)?
+        let header = Header { manners, ..header(session, reply.protocol) };
+        execute_here(session, &header, spec, order, args, reply)?
     };
     Ok(executed.map_or(Step::Call, Step::from))
 }

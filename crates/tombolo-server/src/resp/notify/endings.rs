@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tombolo::WatchEvent;
 use tombolo::raw::RawTable;
-use tombolo_data::{Aspect, Subject};
+use tombolo_data::{Announcement, Aspect, CollectionType::Counter, Subject};
 
 use super::notices;
 use super::notices::{EXPIRED, Name};
@@ -20,6 +20,8 @@ pub(super) struct Endings {
     expired: HashMap<Arc<[u8]>, bool>,
     /// Key of the collection from which the latest events deleted records.
     shrunk: Option<Arc<[u8]>>,
+    /// The last such key that still had members, which a later write may have given it.
+    refilled: Option<Arc<[u8]>>,
 }
 
 impl Endings {
@@ -37,17 +39,15 @@ impl Endings {
         }
         let is_string = subject.aspect == Aspect::String;
         if let WatchEvent::Delete { expires, .. } = event {
-            // A counter that was set and then incremented has two expiries. Report only that of its
-            // increments.
-            let has_increments = || table.look(|at| at.has_remains(key));
             let is_over = is_string && expires.is_some_and(|at| notices::has_passed(table, at));
             if let Some(is_reported) = self.expired.get_mut(key) {
                 return if std::mem::replace(is_reported, true) { &[] } else { EXPIRED };
             }
-            if is_over && has_increments() {
-                return &[];
+            // The increments of a number that was set go after it.
+            if is_over && table.look(|at| at.has_remains(key)) {
+                self.expired.insert(Arc::clone(key), true);
             }
-            if !is_string {
+            if !is_string && !matches!(subject.aspect, Aspect::Increments(Counter, _)) {
                 self.shrunk = Some(Arc::clone(key));
             }
         } else {
@@ -88,10 +88,28 @@ impl Endings {
         if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
     }
 
+    /// Notes that a command has written `key`.
+    pub(super) fn written(&mut self, key: &[u8]) {
+        self.expired.remove(key);
+    }
+
     /// Returns the key whose last member the latest events have deleted. `next` is the key of the
     /// event that follows them, if there is one.
     pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
-        (!table.look(|at| at.exists(&key))).then_some(key)
+        if table.look(|at| at.exists(&key)) {
+            self.refilled = Some(key);
+            return None;
+        }
+        // A hash whose fields have all expired does not expire once more.
+        if table.look(|at| at.has_remains(&key)) {
+            self.expired.insert(Arc::clone(&key), true);
+        }
+        Some(key)
+    }
+
+    /// Returns true if this announcement shows that its key was emptied before.
+    pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
+        self.refilled.take_if(|key| **key == *it.key).is_some() && it.name == "new"
     }
 }

@@ -4,13 +4,16 @@
 //! changes from all nodes, until no client needs them. A connection that has written does the same
 //! work before it replies. So, as in Redis, a write's messages are on their way when its client
 //! gets the reply.
+//!
+//! Commands announce their events themselves. Other changes, such as those of a sync or of a Rust
+//! program, are told by their effects.
 
 mod caches;
 mod endings;
 mod notices;
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
@@ -18,7 +21,7 @@ use std::time::Duration;
 
 use tombolo::raw::{Filter, RawTable, Watch};
 use tombolo::{Node, Receipt, WatchEvent};
-use tombolo_data::{Aspect, Subject};
+use tombolo_data::{Announcement, Aspect, Subject};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 
@@ -71,6 +74,8 @@ pub(crate) struct Followed {
 struct Reading {
     watch: Watch,
     endings: Endings,
+    /// The announcements of the transaction whose changes are being read, if it has made any.
+    announced: Option<Vec<u8>>,
     /// The table's [skips](RawTable::skips) at the last look.
     skips: u64,
     /// Waker of the table's task. Connections also use this waker when they poll the watch.
@@ -84,6 +89,15 @@ struct Turn {
     written: Vec<Written>,
     /// The latest notification, if it was on a collection or a counter.
     latest: Option<(Arc<[u8]>, Name)>,
+}
+
+impl Turn {
+    fn note(&mut self, key: Arc<[u8]>, is_member: bool) {
+        match self.written.iter_mut().rev().take(TURN).find(|known| known.key == key) {
+            Some(known) => known.is_member |= is_member,
+            None => self.written.push(Written { key, is_member }),
+        }
+    }
 }
 
 impl Notifier {
@@ -171,17 +185,27 @@ impl Notifier {
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
             // The watch begins here and not in the task, because the client may read at once.
             let skips = table.skips();
-            let watch = watch(table);
+            let watch = watch(table).with_announcements();
             let task = Waker::noop().clone();
             let followed = Arc::new(Followed {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
                 is_unserved: AtomicBool::new(false),
                 readers: Readers::default(),
-                reading: Mutex::new(Reading { watch, endings: Endings::default(), skips, task }),
+                reading: Mutex::new(Reading {
+                    watch,
+                    endings: Endings::default(),
+                    announced: None,
+                    skips,
+                    task,
+                }),
             });
             // The task must not keep the node running.
-            task::spawn(run(Arc::downgrade(self), Arc::downgrade(&followed)));
+            task::spawn(run(
+                Arc::downgrade(self),
+                Arc::downgrade(&followed),
+                table.tell_expiries(),
+            ));
             followed
         });
         Arc::clone(followed)
@@ -196,7 +220,8 @@ impl Notifier {
         let were_on = self.notices.classes().any();
         self.notices.set(classes);
         if !classes.any() {
-            return;
+            let announcing = self.followed().into_iter().filter(|_| were_on);
+            return announcing.for_each(|followed| followed.table.announce_upkeep(false));
         }
         for (number, name) in (0_u8..).zip(table_names(&self.node)) {
             // A database that nobody has selected yet has no table.
@@ -206,7 +231,9 @@ impl Notifier {
                 true => self.follow_by(&table, |table| table.watch(Filter::All)),
                 false => self.follow(&table),
             };
-            followed.database.store(number, Ordering::Relaxed);
+            if followed.database.swap(number, Ordering::Relaxed) != number || !were_on {
+                table.announce_upkeep(true);
+            }
         }
     }
 
@@ -251,9 +278,13 @@ impl Notifier {
 }
 
 /// Reports the changes of a table until the table is dropped or no client needs them.
-async fn run(notifier: Weak<Notifier>, followed: Weak<Followed>) {
+async fn run(
+    notifier: Weak<Notifier>,
+    followed: Weak<Followed>,
+    expiries: impl Future<Output = ()>,
+) {
     let mut looks = tokio::time::interval(LOOK);
-    poll_fn(|context| {
+    let told = poll_fn(|context| {
         while looks.poll_tick(context).is_ready() {}
         let (Some(notifier), Some(followed)) = (notifier.upgrade(), followed.upgrade()) else {
             return Poll::Ready(());
@@ -264,15 +295,19 @@ async fn run(notifier: Weak<Notifier>, followed: Weak<Followed>) {
         lock(&followed.reading).task.clone_from(context.waker());
         // `tell` is ready once the table was dropped, which invalidates everything cached from it.
         followed.tell(&notifier).map(|()| followed.readers.forget_all(&notifier.caches))
-    })
-    .await;
+    });
+    tokio::select! {
+        () = told => {}
+        // A drop of the table ends both, and caches have to be told of it.
+        () = async { expiries.await; pending::<()>().await } => {}
+    }
 }
 
 impl Followed {
     /// Reports pending changes to clients, and registers the task's waker for further changes.
     /// Returns `Ready` if the table was dropped.
     fn tell(&self, notifier: &Notifier) -> Poll<()> {
-        let Reading { watch, endings, skips, task } = &mut *lock(&self.reading);
+        let Reading { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
         let latest = self.table.skips();
         if std::mem::replace(skips, latest) != latest {
             self.tell_of_gap(notifier);
@@ -286,9 +321,25 @@ impl Followed {
             let Some(event) = event else { return Poll::Ready(()) };
             if event == WatchEvent::Reset {
                 // The content that may follow a reset is no change.
-                *watch = self.table.watch_changes(Filter::All);
+                *watch = self.table.watch_changes(Filter::All).with_announcements();
+                *announced = None;
             }
-            self.on_event(notifier, &event, endings, &mut turn);
+            match &event {
+                WatchEvent::Insert { key, value, .. } | WatchEvent::Update { key, value, .. }
+                    if self.is_announcement(key) =>
+                {
+                    self.tell_emptied(notifier, endings, None);
+                    announced.get_or_insert_default().extend_from_slice(value);
+                }
+                WatchEvent::Delete { key, .. } if self.is_announcement(key) => {
+                    let all = announced.take().unwrap_or_default();
+                    self.tell_announced(notifier, endings, &all);
+                    // As in Redis, a command invalidates its key even if it has changed nothing.
+                    Announcement::all_in(&all).for_each(|it| turn.note(it.key.into(), false));
+                    turn.latest = None;
+                }
+                _ => self.on_event(notifier, &event, endings, announced.is_some(), &mut turn),
+            }
             read += 1;
         }
         // More changes may be pending, and the watch has not registered the waker for them.
@@ -303,12 +354,28 @@ impl Followed {
         Poll::Pending
     }
 
-    /// Tells subscribers of a change, and notes its key for the caches of clients.
+    fn is_announcement(&self, record: &[u8]) -> bool {
+        record == Announcement::RECORD && self.table.takes_collections()
+    }
+
+    fn tell_announced(&self, notifier: &Notifier, endings: &mut Endings, announced: &[u8]) {
+        let database = self.database.load(Ordering::Relaxed);
+        for it in Announcement::all_in(announced).filter(|_| database != UNNUMBERED) {
+            if endings.was_emptied(&it) {
+                notifier.notices.tell(&notifier.node, database, notices::DELETED, it.key);
+            }
+            notifier.notices.tell(&notifier.node, database, &[(it.class, it.name)], it.key);
+        }
+    }
+
+    /// Tells subscribers of a change unless it `is_announced`, and notes its key for the caches of
+    /// clients.
     fn on_event(
         &self,
         notifier: &Notifier,
         event: &WatchEvent,
         endings: &mut Endings,
+        is_announced: bool,
         turn: &mut Turn,
     ) {
         let key = match event {
@@ -343,7 +410,9 @@ impl Followed {
         let key = if is_member { subject.key.into() } else { Arc::clone(key) };
         let database = self.database.load(Ordering::Relaxed);
         // The channels of notifications have the number of the database in their names.
-        if database != UNNUMBERED {
+        if is_announced && !matches!(event, WatchEvent::Shown { .. }) {
+            endings.written(&key);
+        } else if database != UNNUMBERED {
             self.tell_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
             // As in Redis, a command is one event, also if it changes several records.
@@ -354,11 +423,7 @@ impl Followed {
                 turn.latest = notice;
             }
         }
-
-        match turn.written.iter_mut().rfind(|known| known.key == key) {
-            Some(known) => known.is_member |= is_member,
-            None => turn.written.push(Written { key, is_member }),
-        }
+        turn.note(key, is_member);
     }
 
     fn tell_of_gap(&self, notifier: &Notifier) {

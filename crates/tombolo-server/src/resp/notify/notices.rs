@@ -6,12 +6,13 @@ use std::time::SystemTime;
 use tombolo::raw::RawTable;
 use tombolo::{Node, WatchEvent};
 use tombolo_data::{Aspect, CollectionType, Stream, StreamPart, Subject};
+use tombolo_redis::{Manners, notification};
 
 use crate::collections::members;
 
 /// Letters of the event classes, in Redis's order. `K` and `E` select the channels, and `m` asks
 /// for key-miss events.
-const LETTERS: &[u8; 14] = b"g$lshzxetdnKEm";
+const LETTERS: &[u8; 16] = b"g$lshzxetdnocKEm";
 /// Classes that the letter `A` stands for.
 const ALL: u16 = (1 << 10) - 1;
 
@@ -33,13 +34,21 @@ impl Classes {
         Some(Classes(1 << position))
     }
 
-    fn has(self, letter: u8) -> bool {
+    #[inline]
+    pub(crate) fn has(self, letter: u8) -> bool {
         Classes::of(letter).is_some_and(|class| self.0 & class.0 != 0)
     }
 
     /// True if keyspace or keyevent channels are enabled.
     pub(crate) fn any(self) -> bool {
         self.has(b'K') || self.has(b'E')
+    }
+
+    /// The classes that need no announcement, for [`Manners::unwanted`].
+    pub(crate) fn unwanted(self) -> u64 {
+        // A `new` also shows that the expiry of its last field has deleted a key.
+        let is_wanted = |class: &&u8| self.has(**class) || **class == b'n' && self.has(b'g');
+        !LETTERS.iter().filter(is_wanted).fold(0, |all, class| all | Manners::bit_of(*class))
     }
 
     /// The letters as Redis writes them.
@@ -75,17 +84,14 @@ impl Notices {
     }
 
     /// Tells the subscribers on this node of a change. Other nodes do the same for theirs.
-    pub(super) fn tell(&self, node: &Node, database: u8, names: &[Name], key: &[u8]) {
+    pub(super) fn tell(&self, node: &Node, database: u8, names: &[(u8, &str)], key: &[u8]) {
         let classes = self.classes();
         let wanted = names.iter().filter(|(class, _)| classes.has(*class));
         for (_, name) in wanted {
             // Both forms may be on: one channel for each key, and one for each kind of event.
-            if classes.has(b'K') {
-                let channel = [format!("__keyspace@{database}__:").as_bytes(), key].concat();
-                node.publish_here(channel, name);
-            }
-            if classes.has(b'E') {
-                node.publish_here(format!("__keyevent@{database}__:{name}"), key);
+            for form in [b'K', b'E'].into_iter().filter(|form| classes.has(*form)) {
+                let (channel, message) = notification(form, database, name, key);
+                node.publish_here(channel, message);
             }
         }
     }

@@ -8,6 +8,7 @@ use tombolo::raw::{Account, RawTable};
 use tombolo_platform::task;
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::spec::{Done, REMOVES, Spec};
+use tombolo_redis::{Announces, Manners, Ticket, Yields};
 
 use super::barrier::Barrier;
 use super::listening::{Listening, Listens, check_channel};
@@ -20,6 +21,7 @@ use super::wanted::Wanted;
 use super::watches::Watches;
 use super::writes::Writes;
 use crate::databases::{Selected, has_keys};
+use crate::level15::may_lead_at_level_15;
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::{Activity, ClientInfo};
@@ -30,6 +32,9 @@ use crate::resp::shared::Shared;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
 const IDLE: usize = 4_096;
+
+/// Part of the name of a client that takes only the leader for a master.
+const ONE_PRIMARY: &str = "one-primary";
 
 /// Size of an answer, in bytes, from which its memory is borrowed.
 const LARGE_ANSWER: usize = 256 << 10;
@@ -46,6 +51,12 @@ pub(crate) struct Session {
     pub(crate) number: Option<u8>,
     /// Cached result of [`has_keys`] for the table, which cannot change.
     has_keys: bool,
+    /// The number of the table in [`Manners`].
+    table_number: u64,
+    /// The ticket of the current command, once it is about to wait for an element.
+    pub(crate) ticket: Option<Ticket>,
+    /// The clients that go before the current command.
+    pub(crate) yields: Yields,
     /// The user that the client has authenticated as.
     pub(crate) login: Login,
     /// The current command, or the latest one. `None` if it is unknown.
@@ -95,6 +106,9 @@ impl Session {
             shared,
             client,
             has_keys: has_keys(&table),
+            table_number: Manners::number_of(table.name()),
+            ticket: None,
+            yields: Yields::ToAll,
             table,
             number: Some(0),
             login,
@@ -123,6 +137,41 @@ impl Session {
     /// The node's Sentinel, if the client has connected to its port.
     pub(crate) fn sentinel(&self) -> Option<&Sentinel> {
         self.shared.sentinel.as_ref().filter(|_| self.client.is_sentinel)
+    }
+
+    /// Returns the manners of the current command, which writes to the selected table.
+    #[inline]
+    pub(crate) fn manners(&self) -> Manners {
+        let Session { table_number: table, ticket, yields, .. } = *self;
+        match may_lead_at_level_15(&self.shared.node) {
+            true => Manners::default(),
+            false => Manners { yields, table, ticket, ..self.announcing(Announces::Commands) },
+        }
+    }
+
+    /// Returns manners that only make announcements, if anybody wants them.
+    #[inline]
+    pub(crate) fn announcing(&self, announces: Announces) -> Manners {
+        let classes = self.shared.notifier.notices.classes();
+        match classes.any() && !may_lead_at_level_15(&self.shared.node) {
+            true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
+            false => Manners::default(),
+        }
+    }
+
+    /// Returns the role that INFO reports. Every node takes writes, so it is `master`. A client
+    /// that needs exactly one among all nodes says so in its name, and finds only the leader so.
+    pub(crate) fn role(&self) -> &'static str {
+        let node = &self.shared.node;
+        let wants_one = self.client.details().name.contains(ONE_PRIMARY);
+        if wants_one && node.leader() != node.name() { "slave" } else { "master" }
+    }
+
+    /// Returns a ticket without a rank. `None` while the leader may not know tickets.
+    pub(crate) fn new_ticket(&self) -> Option<Ticket> {
+        let ticket =
+            || Ticket { rank: None, node: self.shared.node_number, id: tombolo_platform::random() };
+        (!may_lead_at_level_15(&self.shared.node)).then(ticket)
     }
 
     /// The row of the command that is running.
@@ -267,6 +316,7 @@ impl Session {
         details.is_strict = table.is_strict();
         drop(details);
         self.has_keys = has_keys(&table);
+        self.table_number = Manners::number_of(table.name());
         self.writes.selects_another();
         if let Some(tracking) = &mut self.tracking {
             tracking.follow(&table);

@@ -26,8 +26,21 @@ pub struct Redis(Child, SocketAddr);
 
 impl Redis {
     pub fn start() -> Redis {
+        Redis::start_program("redis-server")
+    }
+
+    /// Starts the Redis 8 that `./test` has installed. Without one, says that the test is skipped.
+    pub fn start_8() -> Option<Redis> {
+        let program = std::env::var("TOMBOLO_TEST_REDIS_8").ok().filter(|path| !path.is_empty());
+        if program.is_none() {
+            eprintln!("SKIPPED: TOMBOLO_TEST_REDIS_8 does not name the server of Redis 8.8");
+        }
+        program.as_deref().map(Redis::start_program)
+    }
+
+    fn start_program(program: &str) -> Redis {
         let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args(["--port", &free.port().to_string(), "--bind", "127.0.0.1"]);
         command.args(["--save", "", "--appendonly", "no"]).stdout(Stdio::null());
         let child = command.spawn().expect("redis-server is installed: use ./test");

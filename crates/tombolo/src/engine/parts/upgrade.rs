@@ -11,15 +11,14 @@ use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
 use crate::mesh::handshake::Local;
 use crate::mesh::link::Link;
-use crate::mesh::profile::Profile;
 use crate::patience::aside;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
+use std::sync::atomic::{AtomicBool, AtomicU16};
 use tombolo_core::{Incarnation, JoinState};
 use tombolo_platform::disk;
 use tombolo_wire::hello::{OLDEST_PROTOCOL, PROTOCOL};
@@ -37,7 +36,7 @@ pub(crate) struct Upgrade {
     /// The level, which the handshakes read too.
     level: Arc<AtomicU16>,
     /// Says if the cluster is new. The handshakes read it too.
-    profile: Arc<Mutex<Profile>>,
+    is_new: Arc<AtomicBool>,
     /// Releases of the other members. A process never changes its release.
     heard: Mutex<BTreeMap<Incarnation, Release>>,
     /// The data directory. The lock is held while the level is raised.
@@ -97,7 +96,7 @@ impl Upgrade {
         Upgrade {
             me: local.id.incarnation(),
             level,
-            profile: Arc::clone(&local.profile),
+            is_new: Arc::clone(&local.is_new),
             heard: Mutex::default(),
             dir: Mutex::default(),
         }
@@ -110,7 +109,7 @@ impl Upgrade {
 
     /// Returns true while the cluster has no level yet.
     pub(crate) fn is_new(&self) -> bool {
-        self.profile.lock().is_new
+        self.is_new.load(Acquire)
     }
 
     /// Returns the highest level whose features can be used.
@@ -127,7 +126,7 @@ impl Upgrade {
     pub(in crate::engine) fn meet(&self, links: &Links, level: u16, is_new: bool) {
         if !is_new && let Err(error) = self.raise(links, level) {
             // A cluster that stayed new would later raise its level without the operator.
-            self.profile.lock().is_new = false;
+            self.is_new.store(false, Publish);
             tracing::error!("{error}");
         }
     }
@@ -214,7 +213,7 @@ impl Upgrade {
             })?;
         }
         self.level.store(level, Publish);
-        if !std::mem::take(&mut self.profile.lock().is_new) {
+        if !self.is_new.swap(false, Publish) {
             tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
         }
         links.mesh().links().iter().for_each(|link| self.tell_releases(link));

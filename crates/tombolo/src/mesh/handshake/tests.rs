@@ -19,6 +19,7 @@ fn local(name: &str) -> Local {
     Local {
         level: Arc::new(hello::PROTOCOL.into()),
         profile: Default::default(),
+        is_new: Default::default(),
         id: NodeId { name: name.to_owned(), started: 7 },
         clusters: vec!["prod".to_owned()],
         address: format!("{name}.example:7381"),

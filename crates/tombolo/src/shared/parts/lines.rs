@@ -4,17 +4,29 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// Clients that compete for the same elements, in the order in which they came.
-type Line = VecDeque<Arc<Notify>>;
+/// Clients that compete for the same elements: those with a rank by that, and then the others in
+/// the order in which they came.
+type Line = VecDeque<(Option<u64>, Arc<Notify>)>;
 
 /// The lines of each key, by their numbers.
 #[derive(Default)]
 pub(crate) struct Lines(BTreeMap<Box<[u8]>, BTreeMap<u64, Line>>);
 
 impl Lines {
-    pub(crate) fn join(&mut self, key: &[u8], number: u64, client: &Arc<Notify>) {
+    pub(crate) fn join(
+        &mut self,
+        key: &[u8],
+        number: u64,
+        rank: Option<u64>,
+        client: &Arc<Notify>,
+    ) {
         let lines = self.0.entry(key.into()).or_default();
-        lines.entry(number).or_default().push_back(Arc::clone(client));
+        let line = lines.entry(number).or_default();
+        let is_before = |other: &Option<u64>| other.unwrap_or(u64::MAX) <= rank.unwrap_or(u64::MAX);
+        line.insert(
+            line.partition_point(|(other, _)| is_before(other)),
+            (rank, Arc::clone(client)),
+        );
     }
 
     /// Removes a client, and wakes the next if it was the first. It may have been woken for an
@@ -22,10 +34,10 @@ impl Lines {
     pub(crate) fn leave(&mut self, key: &[u8], number: u64, client: &Arc<Notify>) {
         let Some(lines) = self.0.get_mut(key) else { return };
         let Some(line) = lines.get_mut(&number) else { return };
-        let place = line.iter().position(|other| Arc::ptr_eq(other, client));
+        let place = line.iter().position(|(_, other)| Arc::ptr_eq(other, client));
         place.and_then(|place| line.remove(place));
         match line.front() {
-            Some(next) if place == Some(0) => next.notify_one(),
+            Some((_, next)) if place == Some(0) => next.notify_one(),
             Some(_) => {}
             None => drop(lines.remove(&number)),
         }
@@ -34,9 +46,11 @@ impl Lines {
         }
     }
 
-    /// Wakes the first client of each line of this key.
-    pub(crate) fn wake(&self, key: &[u8]) {
+    /// Wakes the first client of each line of this key. Without an arrival, only if it has a rank:
+    /// a client of another node may have been before it.
+    pub(crate) fn wake(&self, key: &[u8], is_arrival: bool) {
         let lines = self.0.get(key).into_iter().flat_map(BTreeMap::values);
-        lines.filter_map(VecDeque::front).for_each(|first| first.notify_one());
+        let woken = lines.filter_map(VecDeque::front).filter(|it| is_arrival || it.0.is_some());
+        woken.for_each(|(_, first)| first.notify_one());
     }
 }

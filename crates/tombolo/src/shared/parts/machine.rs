@@ -152,8 +152,8 @@ impl Machine {
             self.stirred.enter();
             self.unkept.enter();
             self.list_collections();
-            while let Some(key) = self.table.store_mut().as_mut().take() {
-                self.lines.wake(&key);
+            while let Some((key, is_arrival)) = self.table.store_mut().as_mut().take() {
+                self.lines.wake(&key, is_arrival);
             }
         }
         self.table.take_changed()

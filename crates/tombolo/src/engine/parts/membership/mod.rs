@@ -83,7 +83,7 @@ impl Membership {
             expected,
             past,
             is_unsure: AtomicBool::new(past != Past::None),
-            profiles: Mutex::new([(local.id.name.clone(), local.profile.lock().clone())].into()),
+            profiles: Mutex::new([(local.id.name.clone(), local.profile.clone())].into()),
             was_cut_off: AtomicBool::new(false),
             freshness_read: AtomicU64::new(0),
         };

@@ -1,6 +1,5 @@
 //! Registry of a node's tables, for its threads and for the node machine.
 
-use crate::mesh::profile::Profile;
 use crate::shared::{Common, SharedTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
@@ -37,8 +36,6 @@ pub(crate) struct Host {
     pub(crate) limits: Limits,
     pub(crate) registry: Arc<Registry>,
     pub(crate) common: Common,
-    /// Says if the cluster is new, and so has no node of an older release.
-    pub(crate) profile: Arc<Mutex<Profile>>,
 }
 
 impl Host {
@@ -158,7 +155,7 @@ impl Tables for Host {
 
     fn memory(&self) -> Option<MemoryUse> {
         let limit = self.common.memory.limit()?;
-        let may_hold = self.common.level() > 15 || self.profile.lock().is_new;
+        let may_hold = self.common.level() > 15 || self.common.is_new();
         Some(MemoryUse { used: self.common.memory.used_now(), limit, may_hold })
     }
 

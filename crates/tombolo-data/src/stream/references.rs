@@ -1,0 +1,77 @@
+//! Removals of entries that heed what the consumer groups still need.
+
+use super::change::{Keep, StreamMut};
+use super::read::Stream;
+use crate::encoding::StreamId;
+use crate::error::TransactionError;
+
+type Done<T = ()> = Result<T, TransactionError>;
+
+/// The treatment of an entry that a group has yet to deliver, or has pending.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum References {
+    /// The entry is removed, and stays pending.
+    #[default]
+    Keep,
+    /// The entry is removed, and is no longer pending in any group.
+    Delete,
+    /// The entry stays.
+    Respect,
+}
+
+impl StreamMut<'_, '_> {
+    /// Removes entries. Returns for each id true if its entry was there, and `None` if a group
+    /// needs it and it stays.
+    pub fn remove_each(
+        &mut self,
+        ids: &[StreamId],
+        references: References,
+    ) -> Done<Vec<Option<bool>>> {
+        let stream = self.stream()?;
+        let groups: Vec<_> = stream.groups().filter(|_| references != References::Keep).collect();
+        let remove = |id: &StreamId| {
+            if references == References::Respect && groups.iter().any(|group| group.needs(*id)) {
+                return Ok(None);
+            }
+            for group in groups.iter().filter(|group| group.pending_at(*id).is_some()) {
+                self.group_mut(group.name())?.acknowledge(*id)?;
+            }
+            self.remove(*id).map(Some)
+        };
+        ids.iter().map(remove).collect()
+    }
+
+    /// Does what [`StreamMut::trim`] does. Unless it keeps the references, it removes single
+    /// entries, and passes those that stay.
+    pub fn trim_heeding(
+        &mut self,
+        keep: Keep,
+        most: Option<usize>,
+        references: References,
+    ) -> Done<usize> {
+        if references == References::Keep {
+            return self.trim(keep, most);
+        }
+        let stream = self.stream()?;
+        let gone = removable(&stream, keep, most.unwrap_or(usize::MAX), references);
+        for group in stream.groups().filter(|_| references == References::Delete) {
+            for id in gone.iter().filter(|id| group.pending_at(**id).is_some()) {
+                self.group_mut(group.name())?.acknowledge(*id)?;
+            }
+        }
+        self.remove_trimmed(gone.into_iter())
+    }
+}
+
+/// Returns the ids of the entries that a trim removes, at most `most`.
+fn removable(stream: &Stream, keep: Keep, most: usize, references: References) -> Vec<StreamId> {
+    let groups: Vec<_> = stream.groups().filter(|_| references == References::Respect).collect();
+    let (below, excess) = match keep {
+        Keep::Last(count) => (StreamId::MAX, stream.len().saturating_sub(count)),
+        Keep::From(id) => (id.previous().unwrap_or_default(), usize::MAX),
+    };
+    // Without this end, each trim would pass the whole backlog of a slow group.
+    let last = groups.iter().map(|group| group.last_delivered()).fold(below, StreamId::min);
+    let ids = stream.range(StreamId::MIN..=last).map(|entry| entry.id);
+    ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(most)).collect()
+}

@@ -1,0 +1,163 @@
+//! Small programs that rest on the order and the exact answers of Redis.
+//!
+//! Each begins in a whole cluster and runs through whatever comes then. Most of their promises hold
+//! only if nothing has come.
+
+use super::next;
+use crate::client::{Client, Outcome, number, text};
+use crate::cluster::Cluster;
+use crate::story::{fail, see};
+use crate::verdict::{Promise, Sight};
+use std::time::Duration;
+use tokio::task::spawn_local;
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of, percent};
+use tombolo_world::now;
+
+/// Time in which all nodes take over a setting, or a blocked command gets its place in the line.
+const SETTLES: Duration = Duration::from_secs(2);
+
+/// Commands on the key `?`, with their events. Each line needs a missing key.
+const WRITES: [(&str, &str); 7] = [
+    ("SET ? 1;INCR ?;EXPIRE ? 900", "set incrby expire"),
+    ("INCR ?;INCRBYFLOAT ? 0.1", "incrby incrbyfloat"),
+    ("RPUSH ? a;RPUSH ? b;LPOP ? 2;LPUSH ? c", "rpush rpush lpop del lpush"),
+    ("HSET ? a 1 b 2;HINCRBY ? a 1;HDEL ? b", "hset hincrby hdel"),
+    ("SADD ? a;SADD ? a;SET ? 1", "sadd set"),
+    ("ZINCRBY ? 1 a;ZADD ? 2 b;ZPOPMIN ?", "zincr zadd zpopmin"),
+    ("XADD ? 1 a 1;XADD ? 2 a 2;XDELEX ? IDS 1 1", "xadd xadd xdel"),
+];
+
+/// The ends of a key, with their events.
+const ENDS: [(&str, &str); 2] = [("DEL ?", "del"), ("PEXPIRE ? 500", "expire expired")];
+
+/// One run of a program.
+struct Run {
+    cluster: &'static Cluster,
+    whole_since: Duration,
+    /// The number of the strict or of the ordered database.
+    database: u8,
+    key: String,
+}
+
+/// Has one program after the other, until the run is over.
+pub async fn programs(cluster: &'static Cluster) {
+    // Level 15 has weaker promises, and a jump of the clocks ends keys and tickets early.
+    let is_judged = !cluster.plan.is_old && !cluster.plan.has_clock_jumps();
+    // Notifications change the writes of all clients, so most runs stay without them.
+    let notifies = percent(40);
+    while !cluster.is_over.get() {
+        sleep(chance::millis(100..2_000)).await;
+        let Some(whole_since) = cluster.whole_since() else { continue };
+        let is_whole = is_judged && whole_since <= now();
+        let run = Run {
+            cluster,
+            whole_since: if is_whole { whole_since } else { Duration::MAX },
+            database: one_of([1, 2]),
+            key: format!("program:{}", next()),
+        };
+        let _ = match chance::within(0..5) {
+            0 | 1 if notifies => run.listen().await,
+            0 | 2 => run.wait_in_line().await,
+            3 => run.add_floats().await,
+            _ => run.send_again(is_judged).await,
+        };
+    }
+}
+
+impl Run {
+    async fn client(&self) -> Outcome<Client> {
+        let mut client = Client::connect(self.cluster, self.cluster.any_member()).await?;
+        client.select(self.database).await.map(|()| client)
+    }
+
+    fn is_undisturbed(&self) -> bool {
+        self.cluster.whole_since() == Some(self.whole_since)
+    }
+
+    /// Ends the run if the cluster has been whole all the time, and the two differ.
+    fn expect(&self, found: &str, expected: &str, sight: Sight) {
+        if self.is_undisturbed() && found != expected {
+            let Run { key, database, .. } = self;
+            fail(Promise::AsRedis, format!("{key} of {database} has {found:?}, not {expected:?}"));
+        }
+        self.is_undisturbed().then(|| see(sight));
+    }
+
+    /// Writes a key through several nodes, lets it end, and begins it anew.
+    async fn listen(&self) -> Outcome<()> {
+        let mut subscriber = self.client().await?;
+        subscriber.ask("CONFIG SET notify-keyspace-events KA").await?;
+        subscriber.ask(&format!("SUBSCRIBE __keyspace@{}__:{}", self.database, self.key)).await?;
+        sleep(SETTLES).await;
+        let mut expected = Vec::new();
+        for (lines, events) in [one_of(WRITES), one_of(ENDS), one_of(WRITES), one_of(ENDS)] {
+            let mut writer = self.client().await?;
+            for line in lines.split(';') {
+                writer.ask(&line.replace('?', &self.key)).await?;
+            }
+            if events.ends_with("expired") {
+                sleep(chance::millis(1_000..one_of([1_001, 4_000]))).await;
+            }
+            expected.push(events);
+        }
+        // The upkeep frees the remains meanwhile, which is no event.
+        let mut found = Vec::new();
+        while let Some(message) = subscriber.pushed(2 * SETTLES).await? {
+            found.push(text(&message.elements()[2]).to_owned());
+        }
+        self.expect(&found.join(" "), &expected.join(" "), Sight::EventsJudged);
+        Ok(())
+    }
+
+    /// Blocks workers on several nodes, one after the other, and gives them their jobs at once.
+    async fn wait_in_line(&self) -> Outcome<()> {
+        let mut workers = Vec::new();
+        for _ in 0..3 {
+            let mut worker = self.client().await?;
+            let pop = format!("BLPOP {} 15", self.key);
+            workers.push(spawn_local(async move { worker.ask(&pop).await }));
+            sleep(SETTLES / 2).await;
+        }
+        self.client().await?.ask(&format!("RPUSH {} a b c", self.key)).await?;
+        let mut found = String::new();
+        for worker in workers {
+            let popped = worker.await.expect("a panic ends the run")?;
+            found += popped.elements().last().map_or("-", text);
+        }
+        self.expect(&found, "abc", Sight::LineJudged);
+        Ok(())
+    }
+
+    /// Adds to a score through several nodes.
+    async fn add_floats(&self) -> Outcome<()> {
+        let mut sum = 0.0;
+        for _ in 0..8 {
+            let by = chance::within(1..1_000) as f64 / one_of([10.0, 1_000.0, -7.0]);
+            let reply = self.client().await?.ask(&format!("ZINCRBY {} {by} a", self.key)).await?;
+            sum += by;
+            let found: f64 = text(&reply).parse().expect("a score is a number");
+            self.expect(&found.to_string(), &sum.to_string(), Sight::SumJudged);
+        }
+        self.client().await?.ask(&format!("DEL {}", self.key)).await.map(drop)
+    }
+
+    /// Sends a message again and again through any node. A strict stream takes it once, whatever
+    /// fails meanwhile.
+    async fn send_again(&self, is_judged: bool) -> Outcome<()> {
+        let add = format!("XADD {} IDMP producer message * a 1", self.key);
+        // A stream remembers a message for 100 s.
+        let began = now();
+        for _ in 0..6 {
+            let _ = async { self.client().await?.ask(&add).await }.await;
+            sleep(chance::millis(0..1_500)).await;
+        }
+        let mut client = self.client().await?;
+        let length = number(&client.ask(&format!("XLEN {}", self.key)).await?);
+        let is_promised = is_judged && self.database == 1 || self.is_undisturbed();
+        if is_promised && length > 1 && now() - began < Duration::from_secs(90) {
+            fail(Promise::AtMostOnce, format!("{} has one message {length} times", self.key));
+        }
+        client.ask(&format!("DEL {}", self.key)).await.map(drop)
+    }
+}

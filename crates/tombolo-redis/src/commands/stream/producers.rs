@@ -1,0 +1,97 @@
+//! Idempotent producers: the options IDMP and IDMPAUTO of XADD, XCFGSET and XIDMPRECORD.
+
+use std::borrow::Cow;
+
+use tombolo_data::{Message, Remembering, Transaction};
+use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+
+use super::ids::{existing, is, parse_id};
+use crate::{
+    commands::arguments::parse_integer,
+    protocol::{Args, Failure, Reply},
+    spec::Done,
+};
+
+/// The producer of a message, and the name that it gives. Without one, the content names it.
+#[derive(Clone, Copy)]
+pub(super) struct Naming<'a> {
+    pub(super) producer: &'a [u8],
+    name: Option<&'a [u8]>,
+}
+
+impl<'a> Naming<'a> {
+    /// Parses the option at the word `at`, if it is one of these. Also returns its number of words.
+    pub(super) fn parse(args: Args<'a>, at: usize) -> Result<Option<(Naming<'a>, usize)>, Failure> {
+        let (option, naming) = match (args.get(at + 1), args.get(at + 2)) {
+            (Some(producer), _) if is(args.at(at), "idmpauto") => {
+                ("IDMPAUTO", Naming { producer, name: None })
+            }
+            (Some(producer), name @ Some(_)) if is(args.at(at), "idmp") => {
+                ("IDMP", Naming { producer, name })
+            }
+            _ => return Ok(None),
+        };
+        let empty = match naming {
+            Naming { producer: [], .. } => "producer",
+            Naming { name: Some([]), .. } => "idempotent",
+            _ => return Ok(Some((naming, 2 + usize::from(naming.name.is_some())))),
+        };
+        Err(Failure::Other(format!("ERR syntax error, {option} requires a non-empty {empty} ID")))
+    }
+
+    /// Returns the name of the message with these fields. Their order makes no difference.
+    pub(super) fn name<'f>(self, mut fields: impl Iterator<Item = &'f [u8]>) -> Cow<'a, [u8]> {
+        self.name.map(Cow::Borrowed).unwrap_or_else(|| {
+            let pairs = std::iter::from_fn(|| fields.next().zip(fields.next()));
+            let hashes = pairs.map(|(name, value)| {
+                let name = xxh3_128(name);
+                xxh3_128_with_seed(value, name as u64).wrapping_add(name)
+            });
+            hashes.fold(0, u128::wrapping_add).to_be_bytes().to_vec().into()
+        })
+    }
+}
+
+pub(super) fn xcfgset(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let before = existing(at, args.at(1))?.remembering();
+    let limits = [("IDMP-DURATION", 86_400, "seconds"), ("IDMP-MAXSIZE", 10_000, "entries")];
+    let mut given = [None; 2];
+    let mut words = args.from(2);
+    while let Some(word) = words.next() {
+        let place = limits.iter().position(|(name, ..)| is(word, name));
+        let (place, value) = place.zip(words.next()).ok_or(Failure::Syntax)?;
+        let (name, most, unit) = limits[place];
+        if given[place].is_some() {
+            return Err(Failure::Other(format!("ERR {name} specified multiple times")));
+        }
+        let value = parse_integer(value)?;
+        if !(1..=most).contains(&value) {
+            return Err(Failure::Other(format!("ERR {name} must be between 1 and {most} {unit}")));
+        }
+        given[place] = Some(value.cast_unsigned());
+    }
+    if given == [None; 2] {
+        return Err(Failure::other("ERR At least one parameter must be specified"));
+    }
+    let seconds = given[0].unwrap_or(before.seconds);
+    let messages = given[1].unwrap_or(before.messages);
+    at.stream_mut(args.at(1))?.set_remembering(Remembering { seconds, messages })?;
+    reply.ok();
+    Ok(())
+}
+
+pub(super) fn xidmprecord(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
+    let [key, producer, name] = [1, 2, 3].map(|at| args.at(at));
+    let stream = existing(at, key)?;
+    let id = parse_id(args.at(4))?;
+    for (word, what) in [(producer, "producer"), (name, "idempotent")] {
+        if word.is_empty() {
+            return Err(Failure::Other(format!("ERR {what} ID must be non-empty")));
+        }
+    }
+    stream.get(id).ok_or_else(|| Failure::other("ERR No such message in stream"))?;
+    drop(stream);
+    at.stream_mut(key)?.remember(Message { producer, name }, id)?;
+    reply.ok();
+    Ok(())
+}

@@ -1,0 +1,82 @@
+//! The conduct of a client's writes towards other clients. Level 15 of the protocol has none.
+
+use serde::{Deserialize, Serialize};
+use tombolo_data::Transaction;
+
+/// The part of a [`Header`](crate::Header) that concerns subscribers and waiting clients. With the
+/// default, the commands announce nothing and wait for nobody.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manners {
+    /// The keyspace notifications of the commands.
+    pub announces: Announces,
+    /// The classes of events that nobody wants, each as the bit of [`Manners::bit_of`].
+    pub unwanted: u64,
+    /// The clients that go before the commands.
+    pub yields: Yields,
+    /// A number for the transaction's table, the same on every node.
+    pub table: u64,
+    /// The ticket with which the first command waits, if it is a blocking one.
+    pub ticket: Option<Ticket>,
+}
+
+impl Manners {
+    /// Returns the bit of the class of events with this letter. `$` and `d` share theirs.
+    pub fn bit_of(class: u8) -> u64 {
+        1 << (class % 64)
+    }
+
+    pub(super) fn wants(&self, class: u8) -> bool {
+        self.unwanted & Manners::bit_of(class) == 0
+    }
+
+    pub(super) fn announce(&self, at: &mut Transaction<'_>, class: u8, name: &str, key: &[u8]) {
+        if self.wants(class) {
+            at.announce(class, name, key);
+        }
+    }
+
+    /// Returns the number of the table with this name.
+    pub fn number_of(table: &str) -> u64 {
+        tombolo_core::TableId::of(table).0
+    }
+}
+
+/// The keyspace notifications of some commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Announces {
+    /// None are made, so subscribers are told of the effects.
+    #[default]
+    Effects,
+    /// Each command has those of Redis.
+    Commands,
+    /// RESTORE and DEL are the halves of a MOVE.
+    Move,
+    /// RESTORE is a COPY from another database.
+    Copy,
+    /// Subscribers are told nothing, as of a flush.
+    Nothing,
+}
+
+/// The clients that a write lets go first. It fails with
+/// [`Failure::Behind`](crate::protocol::Failure::Behind) until they are done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Yields {
+    /// The write goes at once.
+    #[default]
+    ToNobody,
+    /// A client that is moving one of its keys to another database.
+    ToMoves,
+    /// Those, and the clients that have waited longer for the elements that it would take.
+    ToAll,
+}
+
+/// The identity of a command that waits, or that is moving a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Ticket {
+    /// The place in the line, once a leader has given one. Later ones have higher ranks.
+    pub rank: Option<u64>,
+    /// A random number of the client's node.
+    pub node: u64,
+    /// A random number of the command.
+    pub id: u64,
+}

@@ -1,0 +1,310 @@
+//! The order among clients of all nodes, and the moments at which they are told of changes.
+
+use std::{thread, time::Duration};
+
+use serde_json::{Value, json};
+use tombolo_server::resp::Settings;
+
+use crate::support::{Client, Server, strict_trio, trio, until};
+
+fn in_both_kinds(test: impl Fn(&[Server; 3])) {
+    let dir = tempfile::tempdir().unwrap();
+    for servers in [trio(), strict_trio(dir.path(), Settings::default())] {
+        for server in &servers {
+            until("the table is loaded", || server.connect().call("dbsize").is_number());
+        }
+        test(&servers);
+    }
+}
+
+/// Returns a client that is blocked in a command.
+fn blocked(server: &Server, line: &str) -> Client {
+    let mut asking = server.connect();
+    let mut count =
+        || asking.info("clients").lines().find(|it| it.starts_with("blocked_")).map(str::to_owned);
+    let before = count();
+    let mut client = server.connect();
+    client.send(format!("{line}\r\n"));
+    until("the client is blocked", || count() > before);
+    client
+}
+
+#[test]
+fn waiters_of_all_nodes_are_served_in_the_order_in_which_they_came() {
+    in_both_kinds(|servers| {
+        let nodes = [2, 1, 0, 1, 2, 2, 0];
+        let mut pusher = servers[1].connect();
+        let mut waiters = nodes.map(|node| blocked(&servers[node], "blpop jobs 0"));
+        pusher.ask("rpush jobs 0 1 2 3 4 5 6", ":7|");
+        for (waiter, job) in waiters.iter_mut().zip(0..) {
+            assert_eq!(waiter.reply(), json!(["jobs", job.to_string()]));
+        }
+        pusher.ask("xgroup create s g 0 mkstream", "+OK|");
+        let read = "xreadgroup group g c count 1 block 0 streams s >";
+        let mut waiters = nodes.map(|node| blocked(&servers[node], read));
+        (1..=7).for_each(|id| _ = pusher.call(&format!("xadd s {id} f v")));
+        for (waiter, id) in waiters.iter_mut().zip(1..) {
+            assert_eq!(waiter.reply()[0][1][0][0], json!(format!("{id}-0")));
+        }
+    });
+}
+
+#[test]
+fn only_a_transaction_takes_its_own_push_from_a_waiter() {
+    in_both_kinds(|servers| {
+        for (waits, pushes) in [(0, 0), (1, 1), (2, 0), (0, 2)] {
+            let mut waiter = blocked(&servers[waits], "blpop lock 0");
+            let mut other = servers[pushes].connect();
+            other.send("multi\r\nrpush lock own\r\nlpop lock\r\nexec\r\n");
+            other.expect("+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:1\r\n$3\r\nown\r\n");
+            other.send("rpush lock token\r\nlpop lock\r\n");
+            other.expect(":1\r\n$-1\r\n");
+            assert_eq!(waiter.reply(), json!(["lock", "token"]));
+            let mut waiter = blocked(&servers[waits], "blpop lock 0");
+            other.send("rpush lock token\r\nexpire lock 0\r\n");
+            other.expect(":1\r\n:0\r\n");
+            assert_eq!(waiter.reply(), json!(["lock", "token"]));
+        }
+    });
+}
+
+#[test]
+fn the_waiters_of_a_node_that_is_gone_keep_no_element() {
+    let [first, second, third] = trio();
+    let _gone = [(); 3].map(|()| blocked(&third, "blpop jobs 0"));
+    let mut waiter = blocked(&second, "blpop jobs 0");
+    ["n1", "n2"].iter().for_each(|name| third.node.admin().cut(name).unwrap());
+    first.connect().call("rpush jobs one");
+    assert_eq!(waiter.reply(), json!(["jobs", "one"]));
+}
+
+#[test]
+fn a_blocked_client_is_told_of_an_expiry() {
+    in_both_kinds(|servers| {
+        let mut client = servers[1].connect();
+        client.call("hello 3");
+        client.ask("client tracking on", "+OK|");
+        servers[0].connect().ask("set token t px 700", "+OK|");
+        client.call("get token");
+        client.send("blpop jobs 0\r\n");
+        client.expect(">2\r\n$10\r\ninvalidate\r\n*1\r\n$5\r\ntoken\r\n");
+    });
+}
+
+#[test]
+fn each_expiry_is_told_once_and_before_the_next_write_of_its_key() {
+    let ends = [
+        ("set K 1 px 300", "set expire expired"),
+        ("set K 1 px 300;incr K", "set expire incrby expired"),
+        ("incr K;pexpire K 300", "incrby expire expired"),
+        ("set K 1;incr K;pexpire K 300", "set incrby expire expired"),
+        ("sadd K a;pexpire K 300", "sadd expire expired"),
+        ("zincrby K 1 a;pexpire K 300", "zincr expire expired"),
+        ("hset K a 1;hpexpire K 300 fields 1 a", "hset hexpire hexpired del"),
+    ];
+    let next = [("exists K", ""), ("incr K", "incrby"), ("set K 1", "set"), ("sadd K b", "sadd")];
+    let story = |servers: &[Server; 3], (end, told): (&str, &str), (write, event): (&str, &str)| {
+        let key = format!("{end}{write}").replace([' ', ';'], "-").to_lowercase();
+        let [mut client, mut subscriber] = [(); 2].map(|()| servers[1].connect());
+        subscriber.call(&format!("subscribe __keyspace@0__:{key}"));
+        for line in format!("multi;{end};exec").split(';') {
+            client.call(&line.replace('K', &key));
+        }
+        while client.call(&format!("exists {key}")) == json!(1) {
+            thread::sleep(Duration::from_millis(5));
+        }
+        client.call(&write.replace('K', &key));
+        // Meanwhile the upkeep frees what has expired, which is no event.
+        thread::sleep(Duration::from_secs(4));
+        client.call(&format!("publish __keyspace@0__:{key} end"));
+        for expected in format!("{told} {event} end").split_whitespace() {
+            assert_eq!(subscriber.reply()[2], json!(expected), "{key}");
+        }
+    };
+    in_both_kinds(|servers| {
+        servers[1].connect().ask("config set notify-keyspace-events KA", "+OK|");
+        servers.iter().for_each(|it| _ = it.connect().call("config get notify-keyspace-events"));
+        thread::scope(|scope| {
+            for (end, write) in ends.into_iter().flat_map(|end| next.map(|write| (end, write))) {
+                scope.spawn(move || story(servers, end, write));
+            }
+        });
+    });
+}
+
+#[test]
+fn a_transaction_spans_databases() {
+    in_both_kinds(|servers| {
+        let mut client = servers[1].connect();
+        let mut exec = |lines: &[&str]| -> Value {
+            client.ask("multi", "+OK|");
+            lines.iter().for_each(|line| client.ask(line, "+QUEUED|"));
+            client.call("exec")
+        };
+        let lines = ["set a 1", "select 1", "incr b", "select 0", "incr a", "move a 1", "get a"];
+        assert_eq!(exec(&lines), json!(["OK", "OK", 1, "OK", 2, 1, null]));
+        let lines =
+            ["select 1", "copy a c db 0", "get a", "select 0", "get c", "flushall", "get c"];
+        assert_eq!(exec(&lines), json!(["OK", 1, "2", "OK", "2", "OK", null]));
+    });
+}
+
+#[test]
+fn a_busy_key_is_moved_with_all_its_increments() {
+    let servers = trio();
+    let mut mover = servers[1].connect();
+    mover.ask("set k 0", "+OK|");
+    let add = |server: &Server| {
+        let script = b"return redis.call('exists', 'k') == 1 and redis.call('incr', 'k')";
+        let mut client = server.connect();
+        let mut add = || {
+            client.command(&[b"eval", script, b"1", b"k"]);
+            client.reply()
+        };
+        std::iter::repeat_with(&mut add).take_while(Value::is_number).count()
+    };
+    let added: usize = thread::scope(|scope| {
+        let adders = [0, 0, 2].map(|node| {
+            scope.spawn({
+                let server = &servers[node];
+                move || add(server)
+            })
+        });
+        until("the key is busy", || mover.call("strlen k").as_u64() >= Some(2));
+        mover.ask("move k 1", ":1|");
+        adders.into_iter().map(|adder| adder.join().unwrap()).sum()
+    });
+    mover.ask("select 1", "+OK|");
+    assert_eq!(mover.call("get k"), json!(added.to_string()));
+}
+
+#[test]
+fn a_message_that_is_sent_again_is_added_once_and_an_idle_one_is_claimed() {
+    in_both_kinds(|servers| {
+        let [mut one, mut two] = [1, 2].map(|node| servers[node].connect());
+        let id = one.call("xadd s idmp p 1 * f v");
+        assert_eq!(two.call("xadd s idmp p 1 * f w"), id);
+        assert_eq!(
+            one.call("xadd s idmpauto p * a 1 b 2"),
+            two.call("xadd s idmpauto p * b 2 a 1")
+        );
+        for line in ["move s 1", "select 1", "move s 0", "select 0"] {
+            one.call(line);
+        }
+        assert_eq!(two.call("xadd s idmp p 1 * f w"), id);
+        one.ask("xcfgset s idmp-maxsize 1", "+OK|");
+        ["1", "2", "1"]
+            .iter()
+            .for_each(|name| _ = one.call(&format!("xadd s idmp p {name} * f v")));
+        two.ask("xlen s", ":5|");
+        one.ask("xgroup create s g 0", "+OK|");
+        one.call("xreadgroup group g first streams s >");
+        let claimed = two.call("xreadgroup group g second count 1 block 0 claim 300 streams s >");
+        assert_eq!([&claimed[0][1][0][0], &claimed[0][1][0][3]], [&id, &json!(1)]);
+    });
+}
+
+#[test]
+fn a_client_that_asks_for_it_finds_one_primary() {
+    let masters = |name: &str, servers: &[Server]| {
+        let is_master = |server: &&Server| {
+            let mut client = server.connect();
+            client.ask(&format!("client setname {name}"), "+OK|");
+            client.info("replication").contains("role:master")
+        };
+        servers.iter().filter(is_master).count()
+    };
+    let servers = trio();
+    assert_eq!([masters("shop", &servers), masters("shop-one-primary", &servers)], [3, 1]);
+}
+
+#[test]
+fn watch_guards_a_write_behind_that_of_another_database() {
+    let servers = trio();
+    let add = |server: &Server| {
+        let mut client = server.connect();
+        let mut attempt = || {
+            client.call("watch k");
+            let next = client.call("get k").as_str().map_or(0, |it| it.parse().unwrap()) + 1;
+            for line in ["multi", "select 1", "incr log", "select 0", &format!("set k {next}")] {
+                client.call(line);
+            }
+            client.call("exec")
+        };
+        let done = std::iter::repeat_with(&mut attempt).filter(|it| !it[0].is_null()).take(30);
+        done.for_each(|replies| assert!(replies[1].is_number() && replies[3] == "OK", "{replies}"));
+    };
+    thread::scope(|scope| servers.iter().for_each(|it| _ = scope.spawn(|| add(it))));
+    let mut client = servers[0].connect();
+    client.ask("get k", "$2|90|");
+    for line in ["watch k", "multi", "move other 1", "set k 0"] {
+        client.call(line);
+    }
+    client.refused("exec", &["EXECABORT", "WATCH"]);
+}
+
+#[test]
+fn a_queue_that_is_moved_while_it_is_filled_and_emptied_delivers_each_job_once() {
+    let servers = trio();
+    let [mut producer, mut mover, mut worker] = [0, 1, 2].map(|node| servers[node].connect());
+    worker.ask("select 1", "+OK|");
+    let mut jobs = Vec::new();
+    thread::scope(|scope| {
+        scope.spawn(|| (0..100).for_each(|job| _ = producer.call(&format!("rpush q {job}"))));
+        let working = scope.spawn(|| {
+            while jobs.last() != Some(&json!("99")) {
+                jobs.push(worker.call("blpop q 0")[1].take());
+            }
+        });
+        while !working.is_finished() {
+            mover.call("move q 1");
+        }
+    });
+    assert_eq!(jobs, (0..100).map(|job| json!(job.to_string())).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_pause_holds_every_part_of_a_transaction() {
+    let servers = trio();
+    let mut operator = servers[1].connect();
+    for lines in ["flushall", "get k\r\nselect 1\r\nset k 1"] {
+        operator.ask("client pause 100000 write", "+OK|");
+        let mut client = blocked(&servers[1], &format!("multi\r\n{lines}\r\nexec"));
+        operator.ask("client unpause", "+OK|");
+        assert!(std::iter::repeat_with(|| client.reply()).take(5).any(|it| it.is_array()));
+    }
+}
+
+#[test]
+fn a_released_entry_is_copied_and_a_claimer_is_woken_behind_other_readers() {
+    let servers = trio();
+    let mut client = servers[0].connect();
+    client.ask("xgroup create s g 0 mkstream", "+OK|");
+    let mut readers = [(2, ""), (1, ""), (1, "claim 100 ")].map(|(node, claim)| {
+        blocked(&servers[node], &format!("xreadgroup group g c block 0 {claim}streams s >"))
+    });
+    client.call("xadd s 1 f v");
+    for reader in [0, 2] {
+        assert_eq!(readers[reader].reply()[0][1][0][0], "1-0");
+    }
+    client.ask("xnack s g fail ids 1 1-0", ":1|");
+    client.ask("copy s s db 1", ":1|");
+    client.ask("select 1", "+OK|");
+    assert_eq!(client.call("xpending s g")[0], 1);
+}
+
+#[test]
+fn a_read_of_a_missing_key_is_told_on_every_node() {
+    in_both_kinds(|servers| {
+        let [mut client, mut subscriber] = [1, 2].map(|node| servers[node].connect());
+        client.ask("config set notify-keyspace-events Em", "+OK|");
+        subscriber.call("subscribe __keyevent@0__:keymiss");
+        let script = "eval \"redis.call('hget','e','f');redis.call('incr','n')\" 0";
+        for line in ["set a 1", "mget a b c", "multi", "llen d", "exec", script] {
+            client.call(line);
+        }
+        for key in ["b", "c", "d", "e"] {
+            assert_eq!(subscriber.reply()[2], key);
+        }
+    });
+}
