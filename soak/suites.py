@@ -17,10 +17,10 @@ BASE = int(os.environ.get("PORTS", "8640"))
 TYPES = "string incr list list-3 set hash hash-field-expire zset stream stream-cgroups"
 OTHERS = """sort expire keyspace scan multi scripting functions pubsub pubsubshard bitops bitfield
     geo hyperloglog dump protocol slowlog other tracking introspection introspection-2 info
-    info-command latency-monitor pause acl acl-v2 quit"""
+    info-command latency-monitor pause acl acl-v2 quit hashexpire"""
 UNITS = [f"type/{name}" for name in TYPES.split()] + OTHERS.split()
 LEFT_OUT = """needs:debug needs:repl needs:config-maxmemory needs:save needs:pfdebug slow
-    large-memory"""
+    large-memory ipv6"""
 # These units ask for a server of their own. This many of their first ones can be a node.
 ENABLED = {"acl": 1, "acl-v2": 1, "info": 1, "pubsubshard": 1, "type/hash-field-expire": 2}
 # Seconds after which a test that makes no progress ends its unit.
@@ -28,13 +28,13 @@ PATIENCE = 300
 UNKNOWN = "NOT LISTED in soak/suites.txt"
 
 
-def known_failures():
+def known_failures(is_valkey):
     """Returns the patterns of soak/suites.txt, each with its kind, and the tests that hang."""
     known, hanging = [], []
     for line in pathlib.Path(__file__).with_suffix(".txt").read_text().splitlines():
         if line.startswith("= "):
             kind = line[2:]
-        elif line and not line.startswith("#"):
+        elif line and not line.startswith("#") and (is_valkey or "Valkey" not in kind):
             known.append((line.removeprefix("!"), kind))
             if line.startswith("!"):
                 hanging.append(line.split(": ", 1)[1])
@@ -44,6 +44,9 @@ def known_failures():
 def copy_suite(sources, folder):
     for name in ("tests", "utils"):
         shutil.copytree(sources / name, folder / name)
+    # Valkey's suite looks for its server, although it starts none here.
+    (folder / "src").mkdir()
+    (folder / "src/valkey-server").touch(0o755)
     for unit, count in ENABLED.items():
         path = folder / f"tests/unit/{unit}.tcl"
         if path.exists():
@@ -84,13 +87,13 @@ def main():
     options.add_argument("units", nargs="*")
     options.add_argument("--binary", required=True)
     options = options.parse_args()
-    known, hanging = known_failures()
+    known, hanging = known_failures((options.sources / "src/valkey-cli.c").exists())
     kinds = collections.Counter()
     total = 0
     with tempfile.TemporaryDirectory(prefix="tombolo-suites-") as name:
         folder = pathlib.Path(name)
         copy_suite(options.sources, folder)
-        # Valkey 8 has no expiry of fields.
+        # Redis and Valkey have different units for the expiry of fields.
         present = [unit for unit in UNITS if (folder / f"tests/unit/{unit}.tcl").exists()]
         for unit in options.units or present:
             passed, failures = run_unit(options.binary, folder, unit, hanging)
