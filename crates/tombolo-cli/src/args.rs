@@ -11,6 +11,7 @@ use crate::client::{Api, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
+use crate::laws::LawsArgs;
 use crate::upgrade::UpgradeArgs;
 
 /// The release, and the versions of the protocol that it speaks.
@@ -94,6 +95,9 @@ pub enum Command {
     Resolve(AtNode<ResolveArgs>),
     /// Reverts the outcome of a merge.
     Undo(AtNode<UndoArgs>),
+    /// Tries a conflict function in Lua for order, grouping and repeats, without a node. Exit
+    /// status: 0 it keeps these laws, 1 it does not.
+    TryFunction(LawsArgs),
     /// Compares all tables of all nodes. Exit status: 0 equal, 1 different or unknown, 2 no answer.
     Verify(VerifyArgs),
     /// Shows the progress of a node's first syncs, until all tables are complete.
@@ -520,7 +524,7 @@ pub struct RestoreArgs {
 #[derive(Args, Clone, Debug, Default, PartialEq, Serialize)]
 pub struct DeclaredArgs {
     /// Policy for concurrent writes: last_writer_wins, newest, merge_only, last_version(/FIELD),
-    /// last_modified, resolve(NAME), ignore or yield_island.
+    /// last_modified, lua(NAME), resolve(NAME), ignore or yield_island.
     #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
     pub policy: Option<String>,
     /// Treatment of records whose node is down: keep or hide.

@@ -20,6 +20,7 @@ mod fixtures;
 pub mod import;
 mod interrupt;
 pub mod join;
+pub mod laws;
 pub mod manual;
 pub mod members;
 pub mod misuse;
@@ -76,6 +77,7 @@ fn run(cli: Cli) -> Exit {
         Command::Conflicts(asked) => asked.run(conflicts::list),
         Command::Resolve(asked) => asked.run(conflicts::resolve),
         Command::Undo(asked) => asked.run(conflicts::undo),
+        Command::TryFunction(args) => laws::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::JoinProgress(asked) => asked.run(join::progress),
         Command::Preview(asked) => asked.run(join::preview),

@@ -134,6 +134,11 @@ impl<S: Store> Content<S> {
         self.feed.on_owners(turned);
     }
 
+    /// Follows the time and the stability for the leases. See [`Replica::tick_leases`].
+    pub fn tick_leases(&mut self, stable: &VersionVector) {
+        self.feed.on_owners(self.replica.tick_leases(stable));
+    }
+
     /// Returns the next keys whose siblings can be resolved. See [`Conflicts::resolvable`].
     pub fn resolvable(
         &mut self,
@@ -402,5 +407,8 @@ impl<S: Store> Content<S> {
     fn follow(&mut self, key: &[u8]) {
         self.conflicts.on_change(key, &mut self.replica);
         self.feed.on_change(key, &self.replica);
+        if self.replica.has_stale_leases() {
+            self.feed.on_owners(self.replica.refresh_leases());
+        }
     }
 }

@@ -161,6 +161,9 @@ pub enum AdminError {
          without ttl or owner_down=hide; delete them first, or create another table"
     )]
     Collections(String),
+    /// The table has leases of clients, whose hidden records would be shown.
+    #[error("table {0:?} has leases, which need owner_down=hide; revoke them, or let them end")]
+    Leases(String),
     /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),

@@ -5,6 +5,7 @@
 //! published for a key that held nothing. Readers stop seeing an expired value at once, and its
 //! delete is published when the sweep removes the value, or [on time](Feed::tell_expiries).
 
+use crate::client_lease::LeaseId;
 use crate::entry::Entry;
 use crate::expiries::Expiries;
 use crate::id::Incarnation;
@@ -134,7 +135,10 @@ impl Feed {
         if self.open.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
-            let was_told = self.follow_expiries(key, before, after, replica);
+            let is_of_ended = |it: &Entry| replica.hides_lease(it.as_ref().owner());
+            // The end of a lease is told once, when its records are hidden.
+            let was_told = self.follow_expiries(key, before, after, replica)
+                || !self.is_turning() && before.iter().all(is_of_ended);
             let change = change_between(key, before, after, replica);
             self.publish(change.filter(|it| !was_told || it.kind != ChangeKind::Delete));
         }
@@ -340,6 +344,6 @@ fn differ(values: &[&Entry]) -> bool {
 }
 
 fn change(key: &[u8], kind: ChangeKind, of: &Entry, contested: bool) -> Option<KeyChange> {
-    let value = of.value.clone()?;
+    let value = of.value.clone().filter(|_| LeaseId::of_keeper(of.as_ref().owner()).is_none())?;
     Some(KeyChange { number: 0, key: key.into(), kind, value, expires: of.expires, contested })
 }

@@ -18,6 +18,7 @@ extern crate alloc;
 
 mod atomic;
 mod budgets;
+mod client_lease;
 mod clock;
 mod conflict;
 mod content;
@@ -49,6 +50,7 @@ mod time;
 mod word;
 
 pub use budgets::{Budget, Overruns};
+pub use client_lease::{ClientLease, Entries, Lapse, LeaseId};
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{

@@ -179,6 +179,9 @@ pub trait Store {
     /// only concurrent readers: the table's own steps track the owners themselves.
     fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}
 
+    /// Tells concurrent readers if a lease hides records (rule 20).
+    fn show_leases_hide(&mut self, _hides_any: bool) {}
+
     /// Tells concurrent readers if the table is catching up (rule 16).
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 }

@@ -234,6 +234,26 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     Ok(Vec::new())
 }
 
+/// The runner of the functions that tables name by the policy `lua`. The daemon has one.
+pub trait Interpreter: Send + Sync {
+    /// Returns true if this node has the text of a function. Must not wait.
+    fn has(&self, function: &str) -> bool;
+
+    /// Returns the value that replaces the concurrent `values` of a key, of which the newest comes
+    /// last. `None` deletes the key. The result must be the same on every node, and its time must
+    /// be bounded: readers wait for it.
+    ///
+    /// # Errors
+    ///
+    /// The reason why all values stay, as a predicate such as "has no result".
+    fn decide(
+        &self,
+        function: &str,
+        key: &[u8],
+        values: &[&[u8]],
+    ) -> Result<Option<Vec<u8>>, String>;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -127,6 +127,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
             has_level_16,
             needs_level_16: false,
+            has_sets: false,
+            lease: None,
             unique,
             room: Some(self.room),
             few,

@@ -57,6 +57,9 @@ impl<'t, 'a> Editor<'t, 'a> {
         if transaction.is_reserved(key) {
             return Err(TransactionError::Reserved);
         }
+        if transaction.has_sets() {
+            return Err(TransactionError::OnlySets);
+        }
         let before = Members::new(of, None, transaction.start.now, transaction.offset());
         let state = State::Read;
         let mut editor = Editor {

@@ -67,4 +67,19 @@ pub enum TransactionError {
     /// A clean-up after a node would have changed a record that it must spare.
     #[error("the node has returned and may have written this key since; leave the key as it is")]
     Spared,
+    /// The table is a bag, and the operation needs another type than a set.
+    #[error("this table is a bag, whose keys are sets; use the commands of sets")]
+    OnlySets,
+    /// The table does not hide records, and so has no leases.
+    #[error("leases need a table with owner_down=hide; create one, and select it")]
+    NoLeases,
+    /// The lease has ended, was never taken in this table, or belongs to another user.
+    #[error("this user has no such lease in this table; take a new one, and write again")]
+    NoLease,
+    /// The user has 10,000 live leases in the table.
+    #[error("this user has 10000 leases in this table; revoke some, or write more with each")]
+    TooManyLeases,
+    /// Nodes of the last release could not read the write.
+    #[error("this needs all nodes on this release; run `tombolo upgrade finish` first")]
+    NeedsUpgrade,
 }

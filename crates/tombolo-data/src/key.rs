@@ -17,6 +17,9 @@ type Done<T = ()> = Result<T, TransactionError>;
 impl Transaction<'_> {
     /// Returns true if `key` holds a value.
     pub fn exists(&mut self, key: &[u8]) -> bool {
+        if self.has_sets() {
+            return self.has_objects(key);
+        }
         self.value(key, |value| !value.is_missing())
     }
 
@@ -29,6 +32,9 @@ impl Transaction<'_> {
     pub fn delete(&mut self, key: &[u8]) -> Done<bool> {
         if self.is_reserved(key) {
             return Ok(false);
+        }
+        if self.has_sets() {
+            return self.remove_objects(key);
         }
         self.charge(LOOKUP, key.len())?;
         let had_members = self.collection(key).map_or(Ok(false), |it| self.remove_members(&*it))?;
@@ -120,6 +126,9 @@ impl Transaction<'_> {
         if self.is_reserved(key) || deadline.is_some_and(|at| at <= self.start.now) {
             return self.delete(key).map(drop);
         }
+        if self.has_sets() {
+            return self.renew_objects(key, deadline);
+        }
         self.check_members(key)?;
         self.renew(key, deadline)?;
         let Some(found) = self.collection(key) else { return Ok(()) };
@@ -181,5 +190,49 @@ impl Transaction<'_> {
             self.delete(from)?;
         }
         Ok(copied)
+    }
+
+    /// Does [`Transaction::renew`] for a record of a collection.
+    pub(crate) fn renew_part(
+        &mut self,
+        part: PartKey<'_>,
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        self.with_record(part, |this, record| this.renew(record, expires))
+    }
+
+    /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
+    pub(crate) fn renew(
+        &mut self,
+        record: &[u8],
+        expires: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let size =
+            self.record(record, |entry| entry.and_then(|it| it.value).map_or(0, <[u8]>::len));
+        self.charge(0, size)?;
+        // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
+        let is_put = self.start.is_proposal && self.conflict(record).is_some();
+        let copy = |entry: EntryRef<'_>| {
+            let owner = entry.owner();
+            let kind =
+                if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
+            Some((entry.value?.to_vec(), kind))
+        };
+        let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
+            return Ok(());
+        };
+        self.write(record, renewal, &value, expires)
+    }
+
+    /// Sets or clears the deadline of the collection under `key`.
+    pub(crate) fn put_lifetime(
+        &mut self,
+        key: &[u8],
+        before: Option<&dyn Collection>,
+        deadline: Option<Millis>,
+    ) -> Result<(), TransactionError> {
+        let before = before.and_then(Collection::lifetime).unwrap_or_default();
+        let after = before.renewed(self.start.now, deadline);
+        self.put_part(PartKey::lifetime(key), &after.to_bytes(), None)
     }
 }

@@ -20,7 +20,7 @@ pub struct Keyspace {
     pub(crate) unique: u64,
     /// In a strict table, the time of the last entry.
     pub(crate) time: Millis,
-    /// Number of transactions so far. It seeds their random numbers.
+    /// Counts the transactions. It seeds their random numbers.
     pub(crate) transactions: u64,
     /// The memory of the last transaction's writes, for the next one.
     pub(crate) spare: Option<Box<Writes>>,
@@ -72,6 +72,11 @@ impl Keyspace {
             cleaner: Cleaner::default(),
             conflicts: Vec::new(),
         }
+    }
+
+    /// Makes the random numbers of transactions differ from those in other tables.
+    pub fn seeded(self, seed: u64) -> Keyspace {
+        Keyspace { transactions: seed >> 1, ..self }
     }
 
     /// The rules of the table.

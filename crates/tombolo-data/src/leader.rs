@@ -102,12 +102,13 @@ impl<S: Store> Writer<'_, '_, S> {
     }
 
     /// Does one short step of removing what readers do not see any more, and of folding sums. Call
-    /// this at least once a second while the table has collections, and again at once while
-    /// there is more.
+    /// this at least once a second while the table has collections or leases, and again at once
+    /// while there is more.
     pub fn upkeep(&mut self) -> Upkeep {
         let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
+        let has_more = self.table.has_leases() && self.end_leases();
         if !has_collections || self.table.is_paused() {
-            return Upkeep::default();
+            return Upkeep { has_more, ..Upkeep::default() };
         }
         if is_strict {
             // The leader adds the step to a round: see `Writer::clean_in`.

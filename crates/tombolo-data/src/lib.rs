@@ -14,6 +14,7 @@
 mod absence;
 mod announcements;
 mod arrivals;
+mod bag;
 mod bytes;
 mod call;
 mod commit;
@@ -28,6 +29,7 @@ mod hash;
 mod key;
 mod keyspace;
 mod leader;
+mod leases;
 mod leftovers;
 mod level15;
 mod lifetimes;
@@ -65,8 +67,9 @@ mod written_keys;
 
 pub use announcements::Announcement;
 pub use arrivals::Arrivals;
-pub use call::{Call, Procedure};
+pub use call::{Call, Interpreter, Procedure};
 pub use commit::{Outbox, Refusal, Writer};
+pub use encoding::Objects;
 pub use encoding::{Bytes, CollectionType, Merged, StreamId};
 pub use error::TransactionError;
 pub use eviction::{Neighbours, Victim};

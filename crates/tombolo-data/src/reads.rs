@@ -3,9 +3,10 @@
 
 use crate::encoding::CollectionType;
 use crate::encoding::stream::Section;
-use crate::records::{Collection, Records};
+use crate::records::{Collection, Records, each_object};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VersionVector, fingerprint_of};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -38,7 +39,7 @@ impl Reads {
     /// it causes an [arrival](crate::Subject::arrival).
     pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
-        let watched = Some(of_watched(records.collection(key, now).as_deref()));
+        let watched = Some(watched(records, key, now));
         self.keys.entry(key.into()).or_insert(Seen { record, watched, ..Seen::default() });
     }
 
@@ -141,14 +142,34 @@ impl Reads {
     /// Returns true if every key holds at `now` what was read.
     pub(crate) fn hold(&self, records: &dyn Records, now: Millis) -> bool {
         let is_same = |key: &[u8], seen: &Seen| {
-            let found = seen.members.or(seen.watched).and_then(|_| records.collection(key, now));
+            let found = seen.members.and_then(|_| records.collection(key, now));
             seen.record.is_none_or(|record| record == stored_record(records, key, now))
                 && seen.members.is_none_or(|members| members == of_members(found.as_deref()))
                 && seen.lifetime.is_none_or(|lifetime| lifetime == of_lifetime(found.as_deref()))
-                && seen.watched.is_none_or(|watched| watched == of_watched(found.as_deref()))
+                && seen.watched.is_none_or(|before| before == watched(records, key, now))
         };
         !self.is_torn && self.keys.iter().all(|(key, seen)| is_same(key, seen))
     }
+}
+
+fn watched(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    of_watched(records.collection(key, now).as_deref()) ^ objects_fingerprint(records, key, now)
+}
+
+/// Returns a hash of the objects of a key. It is 0 without any, and in a table that is no bag.
+fn objects_fingerprint(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
+    let mut sum = 0_u64;
+    if records.objects().is_some() {
+        each_object(records, key, now, &mut |record, entry| {
+            let value = entry.value.unwrap_or_default();
+            sum = sum.wrapping_add(xxh3_64_with_seed(
+                value,
+                xxh3_64(record) ^ entry.expires.map_or(0, |at| at.0),
+            ));
+            ControlFlow::Continue(())
+        });
+    }
+    sum
 }
 
 fn stored_record(records: &dyn Records, key: &[u8], now: Millis) -> u64 {

@@ -1,11 +1,14 @@
 //! The interface by which the rules read a table. The store implements it.
 
-use crate::encoding::{Bytes, CollectionType, Extents, Lifetime, PartKey, Role, Tally};
+use crate::encoding::{
+    Bytes, CollectionType, Extents, Lifetime, Objects, PartKey, Role, Tally, composite,
+};
 use crate::error::TransactionError;
 use crate::time::ClockOffset;
 use crate::usage::Usage;
-use std::{borrow::Cow, ops::Range, sync::Arc, time::SystemTime};
-use tombolo_core::{Entry, EntryRef, Millis};
+use std::ops::{Bound, ControlFlow, Range};
+use std::{borrow::Cow, sync::Arc, time::SystemTime};
+use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const ORDERED: usize = 512;
@@ -49,6 +52,24 @@ pub trait Records {
     ///
     /// [`TransactionError::Undecided`].
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
+
+    /// Calls `see` with each entry of a record that belongs to no collection, hidden ones too.
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+
+    /// The owners whose records are shown. `None` if the table hides none.
+    fn owners(&self) -> Option<Arc<[Incarnation]>>;
+
+    /// The form of the records, if the table is a bag.
+    fn objects(&self) -> Option<Objects>;
+
+    /// Passes the visible records between two bounds to `see`, in the order of their keys, until it
+    /// breaks. Does nothing in a table without that order.
+    fn ascend(
+        &self,
+        bounds: [Bound<&[u8]>; 2],
+        now: Millis,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    );
 
     /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
     /// whose fields have all expired has no members.
@@ -116,8 +137,24 @@ pub trait Records {
     /// Number of keys that hold a value. One that has expired counts until it is removed.
     fn keys(&self) -> usize;
 
+    /// Returns true if a lease hides records, which [`Records::keys`] counts.
+    fn leases_hide(&self) -> bool;
+
     /// Memory of all records, in bytes.
     fn bytes(&self) -> usize;
+}
+
+/// Passes the records of the objects under the `key` of a bag to `see`, until it breaks.
+pub(crate) fn each_object(
+    records: &dyn Records,
+    key: &[u8],
+    now: Millis,
+    see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+) {
+    let mut prefix = Vec::new();
+    composite::prefix(&mut prefix, key);
+    let upper = composite::upper(&prefix);
+    records.ascend([Bound::Included(&prefix), upper.as_ref().map(Vec::as_slice)], now, see);
 }
 
 /// An immutable view of the records of one collection, with an index of its members.

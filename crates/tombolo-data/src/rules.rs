@@ -2,13 +2,15 @@
 
 use crate::time::ClockOffset;
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Consistency, Declaration, Evict, Millis};
+use tombolo_core::{Consistency, Declaration, Evict, Kind, Millis};
 
 /// The settings of a table that transactions obey. Most come from its declaration.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
+    /// True if the table is a bag, and one transaction reaches all its keys.
+    pub is_bag: bool,
     /// True if the records can have [conflicts](crate::Records::conflict). Only a caller that gives
     /// them a function sets this: that of a program, or `merge_only`, which never decides.
     pub has_function: bool,
@@ -31,6 +33,7 @@ impl Rules {
     pub fn of(declaration: &Declaration) -> Rules {
         Rules {
             has_collections: declaration.takes_collections(),
+            is_bag: declaration.kind == Kind::Bag,
             has_function: false,
             is_ordered: declaration.consistency != Consistency::Eventual,
             is_strict: declaration.is_strict(),

@@ -29,6 +29,9 @@ impl<'a> Transaction<'a> {
     /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
     /// scan: a key that another writer adds meanwhile may be missing.
     pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
+        if self.has_sets() {
+            return self.scan_bag(cursor, count, &mut see);
+        }
         let records = self.records;
         // The reserved prefix stands for the whole table, because it is no key.
         self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
@@ -119,14 +122,20 @@ impl<'a> Transaction<'a> {
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn clear(&mut self) -> Done {
+        if self.has_sets() {
+            return self.clear_bag();
+        }
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         self.for_each_key(|key| keys.push(key.into()));
         keys.into_iter().try_for_each(|key| self.delete(&key).map(drop))
     }
 
     /// Returns the number of keys. Among more than some thousand, one that has expired counts until
-    /// it is removed, as in Redis. The time does not grow with the table.
+    /// it is removed, as in Redis. The time grows only with the keys of a bag.
     pub fn keys(&mut self) -> usize {
+        if self.has_sets() {
+            return self.bag_keys().len();
+        }
         self.index_written_keys();
         let mut stored = self.as_stored();
         let Some(index) = self.writes.as_mut().and_then(|writes| writes.keys.as_mut()) else {
@@ -134,6 +143,17 @@ impl<'a> Transaction<'a> {
         };
         let counted = *index.counted.get_or_insert_with(|| stored.count_stored());
         index.applied_to(counted)
+    }
+
+    /// Does [`Transaction::keys`], but never counts a key that a lease hides. While there are such
+    /// keys, this takes time in proportion to the size of the table.
+    pub fn shown_keys(&mut self) -> usize {
+        if self.has_sets() || !self.records.leases_hide() {
+            return self.keys();
+        }
+        let mut keys = 0;
+        self.for_each_key(|_| keys += 1);
+        keys
     }
 
     /// Returns the number of keys of a transaction that has no writes.

@@ -1,8 +1,10 @@
 //! Sets: members without values. An addition wins over a removal that had not seen it.
 
+use crate::bag::PAGES;
 use crate::editor::Editor;
 use crate::encoding::CollectionType;
 use crate::error::TransactionError;
+use crate::members::Members;
 use crate::transaction::Transaction;
 
 type Done<T> = Result<T, TransactionError>;
@@ -10,7 +12,13 @@ type Done<T> = Result<T, TransactionError>;
 /// A set that a transaction changes; from [`Transaction::set_mut`].
 ///
 /// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
-pub struct SetMut<'t, 'a>(Editor<'t, 'a>);
+pub struct SetMut<'t, 'a>(Open<'t, 'a>);
+
+enum Open<'t, 'a> {
+    Collection(Editor<'t, 'a>),
+    /// The key of a bag.
+    Objects(&'t mut Transaction<'a>, &'t [u8]),
+}
 
 impl<'a> Transaction<'a> {
     /// Opens the set under `key` for changes. A missing key is a set without members.
@@ -19,18 +27,53 @@ impl<'a> Transaction<'a> {
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn set_mut<'t>(&'t mut self, key: &'t [u8]) -> Done<SetMut<'t, 'a>> {
-        Editor::open(self, key, CollectionType::Set).map(SetMut)
+        if self.has_sets() {
+            return Ok(SetMut(Open::Objects(self, key)));
+        }
+        Editor::open(self, key, CollectionType::Set).map(Open::Collection).map(SetMut)
+    }
+
+    /// Tells `see` for each of some members if the set under `key` has it.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::WrongType`] if the key holds another type.
+    #[inline]
+    pub fn set_has<'m>(
+        &mut self,
+        key: &[u8],
+        mut members: impl Iterator<Item = &'m [u8]>,
+        mut see: impl FnMut(bool),
+    ) -> Done<()> {
+        if self.has_sets() {
+            return members.try_for_each(|member| self.has_object(key, member).map(&mut see));
+        }
+        let set = self.members(key, CollectionType::Set)?;
+        members.for_each(|member| see(set.get(member).is_some()));
+        Ok(())
+    }
+
+    /// Returns the number of members that a page of a scan of `members` should have, if `count`
+    /// are asked for.
+    pub fn page_of(&self, members: &Members, count: usize) -> usize {
+        if self.has_sets() { count.max(members.len() / PAGES) } else { count }
     }
 }
 
 impl SetMut<'_, '_> {
     /// Adds a member. Returns true if it is new.
     pub fn insert(&mut self, member: &[u8]) -> Done<bool> {
-        self.0.insert(member, &[], None)
+        match &mut self.0 {
+            Open::Collection(editor) => editor.insert(member, &[], None),
+            Open::Objects(transaction, key) => transaction.add_object(key, member),
+        }
     }
 
     /// Removes a member. Returns true if it was there.
     pub fn remove(&mut self, member: &[u8]) -> Done<bool> {
-        self.0.remove(member)
+        match &mut self.0 {
+            Open::Collection(editor) => editor.remove(member),
+            Open::Objects(transaction, key) => transaction.remove_object(key, member),
+        }
     }
 }

@@ -50,6 +50,11 @@ pub fn members(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>, 
     members.map(|part| (part.key().to_bytes(), part.entry().to_entry())).collect()
 }
 
+/// Makes the commit depend on what a record holds, without asking the table's function.
+pub fn depend_on(transaction: &mut Transaction<'_>, record: &[u8]) {
+    transaction.read_to_replace(record);
+}
+
 /// Writes a value from the conflict ledger to a record again, for `owner`. Without a value it
 /// deletes the record. `expires` may look at the record: the commit fails if that changes later.
 ///
@@ -63,8 +68,7 @@ pub fn rewrite(
     expires: impl FnOnce() -> Option<Millis>,
     owner: Option<Incarnation>,
 ) -> Result<(), TransactionError> {
-    // The read makes the commit depend on what the record holds.
-    transaction.read_to_replace(record);
+    depend_on(transaction, record);
     let kind = if value.is_some() { Kind::Put(owner) } else { Kind::Delete };
     let expires = expires();
     transaction.write(record, kind, value.unwrap_or_default(), expires)?;

@@ -67,8 +67,11 @@ impl Transaction<'_> {
         if self.is_reserved(key) {
             return Err(TransactionError::Reserved);
         }
+        if self.has_sets() {
+            return Err(TransactionError::OnlySets);
+        }
         self.check_members(key)?;
-        self.write(key, Kind::Put(None), value, self.stored_expiry(expires))?;
+        self.write(key, Kind::Put(self.owner()), value, self.stored_expiry(expires))?;
         self.make_way_for_string(key, expires.is_none())
     }
 

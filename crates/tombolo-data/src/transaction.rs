@@ -13,7 +13,7 @@ use crate::writes::{Kind, Writes};
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
 use std::{fmt, mem, sync::Arc, time::SystemTime};
-use tombolo_core::{Entry, EntryRef, Incarnation, MAX_RECORD, Millis, Stamp};
+use tombolo_core::{Entry, EntryRef, Incarnation, LeaseId, MAX_RECORD, Millis, Stamp};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The conditions under which a transaction runs; from [`Writer::start`](crate::Writer::start).
@@ -42,6 +42,10 @@ pub struct Start {
     pub(crate) has_level_16: bool,
     /// True once the transaction has stored something of that kind.
     pub(crate) needs_level_16: bool,
+    /// True if the keys of a bag are shown as sets.
+    pub(crate) has_sets: bool,
+    /// The lease that new values belong to.
+    pub(crate) lease: Option<LeaseId>,
     /// The last number that `writer` has used for a sum or a place in this table.
     pub(crate) unique: u64,
     /// Limit of the memory of the writes, in bytes. `None` if the transaction may only read.
@@ -71,6 +75,8 @@ impl Start {
             has_forgotten: false,
             has_level_16: false,
             needs_level_16: false,
+            has_sets: false,
+            lease: None,
             unique: 0,
             room: None,
             few: 0,
@@ -482,6 +488,9 @@ impl<'a> Transaction<'a> {
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
         let is_part = self.is_reserved(record);
+        if record.starts_with(&LeaseId::RECORDS) {
+            return Err(TransactionError::Reserved);
+        }
         let size = record.len() + value.len();
         if size > MAX_RECORD {
             return Err(TransactionError::TooLarge { size, limit: MAX_RECORD });
@@ -547,49 +556,5 @@ impl<'a> Transaction<'a> {
         expired: Option<Millis>,
     ) -> Result<(), TransactionError> {
         self.with_record(part, |this, record| this.write(record, Kind::Delete, &[], expired))
-    }
-
-    /// Does [`Transaction::renew`] for a record of a collection.
-    pub(crate) fn renew_part(
-        &mut self,
-        part: PartKey<'_>,
-        expires: Option<Millis>,
-    ) -> Result<(), TransactionError> {
-        self.with_record(part, |this, record| this.renew(record, expires))
-    }
-
-    /// Gives a record another expiry, if it shows a value. Its value and its owner stay (rule 9).
-    pub(crate) fn renew(
-        &mut self,
-        record: &[u8],
-        expires: Option<Millis>,
-    ) -> Result<(), TransactionError> {
-        let size =
-            self.record(record, |entry| entry.and_then(|it| it.value).map_or(0, <[u8]>::len));
-        self.charge(0, size)?;
-        // A proposed renewal carries no value, and the leader cannot tell that of a conflict.
-        let is_put = self.start.is_proposal && self.conflict(record).is_some();
-        let copy = |entry: EntryRef<'_>| {
-            let owner = entry.owner();
-            let kind =
-                if is_put { Kind::Put(Some(owner)) } else { Kind::Renew(owner, entry.original()) };
-            Some((entry.value?.to_vec(), kind))
-        };
-        let Some((value, renewal)) = self.record(record, |entry| entry.and_then(copy)) else {
-            return Ok(());
-        };
-        self.write(record, renewal, &value, expires)
-    }
-
-    /// Sets or clears the deadline of the collection under `key`.
-    pub(crate) fn put_lifetime(
-        &mut self,
-        key: &[u8],
-        before: Option<&dyn Collection>,
-        deadline: Option<Millis>,
-    ) -> Result<(), TransactionError> {
-        let before = before.and_then(Collection::lifetime).unwrap_or_default();
-        let after = before.renewed(self.start.now, deadline);
-        self.put_part(PartKey::lifetime(key), &after.to_bytes(), None)
     }
 }

@@ -188,6 +188,10 @@ impl Transaction<'_> {
         if self.is_reserved(key) || self.charge(LOOKUP, key.len()).is_err() {
             return look(Value::Missing);
         }
+        if self.has_sets() {
+            let members = Some(self.bag_members(key)).filter(|members| !members.is_empty());
+            return look(members.map_or(Value::Missing, Value::Set));
+        }
         let now = self.start.now;
         let offset = self.offset();
         let found = self.collection(key);

@@ -17,7 +17,7 @@ pub mod rdb;
 pub mod spec;
 mod table;
 
-pub use commands::{check_flush_mode, pong};
+pub use commands::{LEASE_ROWS, check_flush_mode, pong};
 pub use execute::{Announces, Errand, Manners, Ticket, Waiters, Yields, notification};
 pub use execute::{
     Answer, Call, Called, Ended, Header, Host, Message, Notes, PIPELINE_REPLIES, PROCEDURE,

@@ -3,7 +3,7 @@
 use crate::{
     commands::GROUPS,
     protocol::{Args, Failure, Reply, quoted},
-    spec::{Run, Spec},
+    spec::{Run, Spec, WITH_WORDS, WRAPS},
 };
 
 /// Maximum length of a command name.
@@ -116,6 +116,17 @@ impl CommandTable {
             command: spec.name.to_ascii_uppercase(),
             got: quoted(args.at(1), 128),
         })
+    }
+
+    /// Returns the command that a client needs the rights to: the one inside TOMBOLO WITH, and any
+    /// other itself.
+    pub fn checked_as<'t, 'a>(&'t self, spec: &'t Spec, args: Args<'a>) -> (&'t Spec, Args<'a>) {
+        if !spec.has(WRAPS) || !spec.takes(args.len()) {
+            return (spec, args);
+        }
+        let inner = args.inner(WITH_WORDS);
+        let found = self.find(inner.at(0)).filter(|found| found.takes(inner.len()));
+        found.map_or((spec, args), |found| (found, inner))
     }
 
     fn find_subcommand(&self, spec: &Spec, name: &[u8]) -> Option<&Spec> {

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use tombolo::raw::RawTable;
-use tombolo::{Consistency, CreateError, Declaration, Evict, Kind, Node};
+use tombolo::{Consistency, CreateError, Declaration, Evict, Node};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
 
@@ -97,8 +97,8 @@ pub(crate) struct Selected {
     pub(crate) number: Option<u8>,
 }
 
-/// True if a table can serve as a database: each key has one value of any bytes, and one
-/// transaction can reach all keys.
+/// True if a table can serve as a database: it holds any bytes, and one transaction can reach all
+/// keys.
 pub(crate) fn has_keys(table: &RawTable) -> bool {
-    table.kind() != Kind::Bag && table.declaration().fragments == 1 && !table.is_typed()
+    table.declaration().fragments == 1 && !table.is_typed()
 }

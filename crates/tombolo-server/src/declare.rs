@@ -36,7 +36,7 @@ pub(crate) enum Field {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct DeclarationChanges {
     kind: Option<Kind>,
-    policy: Option<Policy>,
+    pub(crate) policy: Option<Policy>,
     owner_down: Option<OwnerDown>,
     merge: Option<Merge>,
     consistency: Option<Consistency>,

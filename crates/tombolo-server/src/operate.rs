@@ -30,6 +30,9 @@ pub(crate) enum OperationError {
     /// The state of the table does not allow the operation.
     #[error("{0}")]
     Conflict(String),
+    /// The key has other siblings than those that the client has seen.
+    #[error("{0}")]
+    Outdated(String),
     /// The request is invalid.
     #[error("{0}")]
     Bad(String),
@@ -62,6 +65,7 @@ impl OperationError {
             ResolveError::NoSibling { .. } | ResolveError::NoEntry { .. } => {
                 OperationError::Missing(error.to_string())
             }
+            ResolveError::OtherSiblings(_) => OperationError::Outdated(error.to_string()),
             ResolveError::Write(error) => OperationError::of_request(error, timeout),
             other => OperationError::Conflict(other.to_string()),
         }
@@ -267,6 +271,7 @@ pub(crate) async fn resolve(
     table: &RawTable,
     key: &[u8],
     choice: Choice<'_>,
+    seen: Option<&[&str]>,
     ack: Ack,
     timeout: Duration,
 ) -> Result<Option<Receipt>, OperationError> {
@@ -276,7 +281,7 @@ pub(crate) async fn resolve(
         let text = "in a bag one of the siblings is taken, or the object deleted; others are added";
         return Err(OperationError::Conflict(text.to_owned()));
     }
-    let resolved = table.resolve(key, choice, ack, timeout).await;
+    let resolved = table.resolve(key, choice, seen, ack, timeout).await;
     Ok(resolved.map_err(|error| OperationError::of_resolution(error, timeout))?.receipt)
 }
 

@@ -48,6 +48,11 @@ impl Rights<'_> {
         self.user.check(&Request { spec, args: command.args(), table, database: &database })
     }
 
+    /// True if the user may read and write every key of a table.
+    pub(crate) fn has_all_keys(self, table: &str) -> bool {
+        self.user.has_all_keys(table, &|number| databases::table_name(self.node, number))
+    }
+
     /// True if the user may read all that the key `name` holds: a string, or a collection.
     pub(crate) fn may_read(
         self,

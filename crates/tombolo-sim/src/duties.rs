@@ -199,7 +199,7 @@ impl World {
             Policy::MergeOnly => Sight::MergeOnly,
             Policy::LastVersion(_) => Sight::LastVersion,
             Policy::LastModified { .. } => Sight::LastModified,
-            Policy::Resolve(_) => Sight::Resolve,
+            Policy::Resolve(_) | Policy::Lua(_) => Sight::Resolve,
             Policy::Ignore => Sight::Ignore,
             Policy::YieldIsland => Sight::YieldIsland,
             _ => unreachable!("clippy refuses a policy without an arm"),

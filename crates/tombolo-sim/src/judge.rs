@@ -67,6 +67,7 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
         | Policy::Newest
         | Policy::MergeOnly
         | Policy::Resolve(_)
+        | Policy::Lua(_)
         | Policy::Ignore
         | Policy::YieldIsland => siblings.last(),
         // The rank breaks ties between equal versions, so that all nodes choose the same sibling.

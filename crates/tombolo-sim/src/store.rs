@@ -141,6 +141,10 @@ impl Store for SimStore {
         self.shipped.take_cleared()
     }
 
+    fn show_leases_hide(&mut self, hides_any: bool) {
+        self.shipped.show_leases_hide(hides_any);
+    }
+
     fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
         self.shipped.show_owners(up);
     }

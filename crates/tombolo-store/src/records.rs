@@ -30,6 +30,8 @@ pub struct Records {
     pub(crate) commits: AtomicU64,
     /// True while the table is catching up. Set before the first change that makes it so.
     pub(crate) is_catching_up: AtomicBool,
+    /// See [`Store::show_leases_hide`](tombolo_core::Store::show_leases_hide).
+    pub(crate) leases_hide: AtomicBool,
     pub(crate) uses: Uses,
 }
 

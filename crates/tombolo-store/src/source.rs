@@ -3,9 +3,11 @@
 use crate::collections::Collection;
 use crate::reader::Reader;
 use crate::view::Shown;
-use std::ops::Range;
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
-use tombolo_core::{Entry, EntryRef, Millis};
+use std::sync::atomic::Ordering::Relaxed;
+use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
+use tombolo_data::Objects;
 use tombolo_data::{self as data, Collection as _, Due, Sampled, Subject, TransactionError, Usage};
 
 impl data::Records for Reader {
@@ -28,6 +30,28 @@ impl data::Records for Reader {
             None | Some(Shown::Undecided) => Err(TransactionError::Undecided),
             Some(shown) => Ok(shown.entry(&siblings).map(|entry| entry.to_entry())),
         }
+    }
+
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        let pin = self.records.map.pin();
+        pin.get(key).iter().flat_map(|record| record.shown()).for_each(|it| see(it.entry()));
+    }
+
+    fn owners(&self) -> Option<Arc<[Incarnation]>> {
+        self.records.lens.owners()
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        self.records.lens.objects()
+    }
+
+    fn ascend(
+        &self,
+        [from, to]: [Bound<&[u8]>; 2],
+        now: Millis,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) {
+        self.ordered().into_iter().for_each(|ordered| ordered.range(from, to, now, &mut *see));
     }
 
     #[inline]
@@ -102,6 +126,10 @@ impl data::Records for Reader {
 
     fn keys(&self) -> usize {
         self.strings() + self.collections().len()
+    }
+
+    fn leases_hide(&self) -> bool {
+        self.records.leases_hide.load(Relaxed)
     }
 
     fn bytes(&self) -> usize {

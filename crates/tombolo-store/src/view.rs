@@ -6,7 +6,7 @@ use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tombolo_core::{EntryRef, Incarnation, Mark, Millis};
-use tombolo_data::{Aspect, Merged, Part, Subject};
+use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
 /// replaced. It is not asked about the records of collections.
@@ -22,6 +22,11 @@ pub trait View: Send + Sync {
     /// outcomes, or never decides about them. Such a view is never asked under a table's lock.
     fn has_function(&self) -> bool {
         false
+    }
+
+    /// Returns the form of the records if the table is a bag.
+    fn objects(&self) -> Option<Objects> {
+        None
     }
 }
 
@@ -111,6 +116,15 @@ impl Lens {
     /// Returns the view if it calls a function of the program.
     pub(crate) fn function(&self) -> Option<Arc<dyn View>> {
         self.view.load().as_deref().filter(|view| view.has_function()).cloned()
+    }
+
+    pub(crate) fn objects(&self) -> Option<Objects> {
+        self.view.load().as_deref()?.objects()
+    }
+
+    /// The owners whose entries are shown, if those of others are hidden.
+    pub(crate) fn owners(&self) -> Option<Arc<[Incarnation]>> {
+        self.owners.load().as_deref().cloned()
     }
 
     pub(crate) fn show_owners(&self, owners: Option<Arc<[Incarnation]>>) {

@@ -24,7 +24,7 @@ pub fn wanted(variable: &str) -> bool {
 }
 
 /// Runs a client that must succeed, and returns what it printed.
-fn run(mut command: Command) -> String {
+pub fn run(mut command: Command) -> String {
     let Output { status, stdout, stderr } = command
         .output()
         .unwrap_or_else(|error| panic!("{command:?} cannot be run ({error}): use ./test"));
@@ -60,28 +60,20 @@ fn trio_with_tls(folder: &Path) -> ([Node; 3], PathBuf) {
     (trio(&flags.each_ref().map(String::as_str)), authority)
 }
 
-fn python(name: &str, nodes: &[Node]) -> Command {
+/// Returns the command that runs a program in Python or in JavaScript, with its clients.
+pub fn interpreter(file: &Path) -> Command {
     let python = std::env::var("TOMBOLO_TEST_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    let mut command = Command::new(python);
-    command.arg(script(name)).args(ports(nodes));
+    let is_python = file.extension().is_some_and(|it| it == "py");
+    let mut command = Command::new(if is_python { &python } else { "node" });
+    command.envs(std::env::var("TOMBOLO_TEST_NODE_PATH").map(|path| ("NODE_PATH", path)));
+    command.arg(file);
     command
 }
 
-fn run_python(name: &str, nodes: &[Node]) -> String {
-    run(python(name, nodes))
-}
-
-fn node_js(name: &str, nodes: &[Node]) -> Command {
-    let mut command = Command::new("node");
-    if let Ok(path) = std::env::var("TOMBOLO_TEST_NODE_PATH") {
-        command.env("NODE_PATH", path);
-    }
-    command.arg(script(name)).args(ports(nodes));
+fn program(name: &str, nodes: &[Node]) -> Command {
+    let mut command = interpreter(&script(name));
+    command.args(ports(nodes));
     command
-}
-
-fn run_node(name: &str, nodes: &[Node]) -> String {
-    run(node_js(name, nodes))
 }
 
 #[test]
@@ -91,7 +83,7 @@ fn redis_py_works_over_tls() {
     }
     let folder = tempfile::tempdir().unwrap();
     let (nodes, authority) = trio_with_tls(folder.path());
-    let mut command = python("redis_py.py", &nodes);
+    let mut command = program("redis_py.py", &nodes);
     command.env("CA", authority);
     assert!(run(command).contains("redis-py: all checks passed"));
 }
@@ -113,7 +105,7 @@ fn redis_py_asks_the_sentinels_over_tls_and_goes_on_when_the_master_is_killed() 
         Node::start_on(ports[at], &format!("n{}", at + 1), &flags)
     });
     wait_until_whole(&nodes);
-    let mut command = python("sentinel.py", &[]);
+    let mut command = program("sentinel.py", &[]);
     command.args(ports.map(|port| (port + 3).to_string()));
     command.arg(nodes[0].process.id().to_string()).arg(authority).arg("word");
     run(command);
@@ -126,7 +118,7 @@ fn ioredis_works_over_tls() {
     }
     let folder = tempfile::tempdir().unwrap();
     let (nodes, authority) = trio_with_tls(folder.path());
-    let mut command = node_js("ioredis.js", &nodes);
+    let mut command = program("ioredis.js", &nodes);
     command.env("CA", authority);
     assert!(run(command).contains("ioredis: all checks passed"));
 }
@@ -137,7 +129,7 @@ fn redis_py_on_three_nodes_at_once() {
         return;
     }
     let nodes = trio(&[]);
-    let output = run_python("redis_py.py", &nodes);
+    let output = run(program("redis_py.py", &nodes));
     assert!(output.contains("redis-py: all checks passed"), "{output}");
     let tables = wait_until_equal(&nodes);
     assert!(tables.iter().all(|(_, records, _)| *records > 0), "{tables:?}");
@@ -149,7 +141,7 @@ fn ioredis_on_three_nodes_at_once() {
         return;
     }
     let nodes = trio(&[]);
-    let output = run_node("ioredis.js", &nodes);
+    let output = run(program("ioredis.js", &nodes));
     assert!(output.contains("ioredis: all checks passed"), "{output}");
     wait_until_equal(&nodes);
 }
@@ -162,9 +154,9 @@ fn messages_reach_all_nodes_also_after_one_was_killed() {
     let [one, two, three] = trio(&[]);
     let mut nodes = vec![one, two, three];
     for _ in 0..2 {
-        let output = run_python("messages.py", &nodes);
+        let output = run(program("messages.py", &nodes));
         assert!(output.contains("redis-py: all messages arrived"), "{output}");
-        let output = run_node("messages.js", &nodes);
+        let output = run(program("messages.js", &nodes));
         assert!(output.contains("ioredis: all messages arrived"), "{output}");
         // Dropping a node kills its process.
         nodes.pop();

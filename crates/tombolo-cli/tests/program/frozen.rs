@@ -27,7 +27,7 @@ const TABLES: [&str; 9] = [
     "siblings POLICY merge_only MERGE hold",
     "version POLICY last_version(/v) OWNER_DOWN hide",
     "modified POLICY last_modified",
-    "resolve POLICY resolve(mine)",
+    "lua POLICY lua(seven)",
     "ignore POLICY ignore",
     "yield POLICY yield_island",
 ];

@@ -36,7 +36,7 @@ fn each(node: &Node, numbers: Range<usize>, line: &str) -> Vec<Reply> {
 }
 
 /// Cuts the last node off from the others.
-fn split(nodes: &[Node; 3]) {
+pub fn split(nodes: &[Node; 3]) {
     for (node, peer) in [(2, "n1"), (2, "n2"), (0, "n3"), (1, "n3")] {
         let path = format!("/api/v1/drills/cut?peer={peer}");
         assert_eq!(nodes[node].request("POST", &path).code, 200);
@@ -44,7 +44,7 @@ fn split(nodes: &[Node; 3]) {
     wait_until("the split", || nodes[2].status().is_some_and(|view| view.links.is_empty()));
 }
 
-fn heal(nodes: &[Node]) {
+pub fn heal(nodes: &[Node]) {
     for node in nodes {
         assert_eq!(node.request("POST", "/api/v1/drills/heal").code, 200);
     }

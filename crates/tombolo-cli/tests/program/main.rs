@@ -8,6 +8,7 @@ mod data;
 mod demo;
 mod discovery;
 mod eviction;
+mod examples;
 mod export;
 mod frozen;
 mod healing;

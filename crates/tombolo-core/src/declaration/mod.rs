@@ -219,6 +219,9 @@ pub enum DeclarationError {
          and loses no record; leave {0} out"
     )]
     Strict(&'static str),
+    /// Nodes of the last release could not read the policy.
+    #[error("policy={0} needs all nodes on this release; run `tombolo upgrade finish` first")]
+    NeedsUpgrade(Policy),
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
@@ -316,7 +319,7 @@ impl Declaration {
         if self.consistency == Consistency::Ordered && self.kind == Kind::Bag {
             return Err(DeclarationError::BagOrdered);
         }
-        if matches!(self.policy, Policy::Resolve(_)) && self.kind == Kind::Bag {
+        if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
             return Err(DeclarationError::BagResolves(self.policy.clone()));
         }
         if self.consistency == Consistency::Ordered && self.fragments > 1 {

@@ -36,6 +36,9 @@ pub enum Policy {
     Ignore,
     /// If islands that meet have a conflict, the smaller one takes the other's content.
     YieldIsland,
+    /// A function in Lua decides, which the daemons run. The text is `NAME@DIGEST`: the name of the
+    /// function, and the digest of its library. Needs level 16 of the protocol.
+    Lua(String),
 }
 
 /// The version field that a policy compares to find the later value.
@@ -73,7 +76,7 @@ pub struct Arguments {
 
 impl Policy {
     /// Every policy, with empty arguments.
-    const ALL: [Policy; 8] = [
+    const ALL: [Policy; 9] = [
         Policy::LastWriterWins,
         Policy::Newest,
         Policy::MergeOnly,
@@ -82,6 +85,7 @@ impl Policy {
         Policy::Resolve(String::new()),
         Policy::Ignore,
         Policy::YieldIsland,
+        Policy::Lua(String::new()),
     ];
 
     /// The name, wire number and description of the policy, shared by protocol, parser and
@@ -97,6 +101,7 @@ impl Policy {
             Policy::Resolve(_) => (6, "resolve", "the resolver decides"),
             Policy::Ignore => (7, "ignore", "somebody has to choose a side"),
             Policy::YieldIsland => (8, "yield_island", "the smaller island takes over the other's"),
+            Policy::Lua(_) => (9, "lua", "the function decides"),
         };
         PolicyFacts { word, number, outcome }
     }
@@ -106,7 +111,7 @@ impl Policy {
         let (first, per) = match self {
             Policy::LastVersion(Versioned { field, per }) => (Some(field), Some(per)),
             Policy::LastModified { per } => (None, Some(per)),
-            Policy::Resolve(name) => (Some(name), None),
+            Policy::Resolve(name) | Policy::Lua(name) => (Some(name), None),
             _ => (None, None),
         };
         Arguments { first: first.cloned(), per: per.cloned() }
@@ -126,6 +131,7 @@ impl Policy {
             Policy::LastVersion(_) => Policy::LastVersion(Versioned { field: first, per }),
             Policy::LastModified { .. } => Policy::LastModified { per },
             Policy::Resolve(_) => Policy::Resolve(first),
+            Policy::Lua(_) => Policy::Lua(first),
             other => other,
         }
     }

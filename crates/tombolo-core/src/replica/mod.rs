@@ -9,6 +9,7 @@ mod basis;
 mod delta;
 mod expiry;
 mod horizon;
+mod leases;
 mod owners;
 mod precedence;
 mod reclaimed;

@@ -1,11 +1,15 @@
 //! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
 
 use super::Replica;
-use crate::clock::Dot;
+use super::leases::{Leases, Turned};
+use crate::client_lease::{Lapse, LeaseId};
+use crate::clock::{Dot, VersionVector};
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::store::Store;
+use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 
 /// The owners of a table's records.
 ///
@@ -17,13 +21,14 @@ pub(super) struct Owners {
     up: Option<BTreeSet<Incarnation>>,
     /// Owners that a newer process of the same name has replaced. Their records are refused.
     superseded: BTreeSet<Incarnation>,
-    /// Superseded owners that still have live records here, which a sweep must remove.
+    /// Superseded owners and ended leases with live records here, which a sweep must remove.
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     lent: usize,
     /// By process: the number of live records that the process owns, minus the number that it
     /// wrote. Entries of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
+    leases: Leases,
 }
 
 impl Owners {
@@ -34,7 +39,7 @@ impl Owners {
 
     /// Returns true if readers do not see the records of `owner`.
     pub(super) fn hides(&self, owner: Incarnation) -> bool {
-        self.up.as_ref().is_some_and(|up| !up.contains(&owner))
+        self.up.as_ref().is_some_and(|up| !up.contains(&owner) && !self.leases.shows(owner))
     }
 
     /// Returns true if records of `owner` are refused, because the owner is superseded.
@@ -59,6 +64,7 @@ impl Owners {
         let Some(owner) = owner else { return };
         debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);
+        self.leases.count(dot, owner, by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
         // its owner's.
         for (process, by) in [(owner, by), (dot.origin, -by)] {
@@ -81,17 +87,81 @@ impl<S: Store> Replica<S> {
             return BTreeSet::new();
         }
         let hidden: BTreeSet<Incarnation> = self.hidden_owners().collect();
-        self.store.show_owners(up.as_ref());
         if up.is_none() {
             // The table no longer has `owner_down=hide`, so records of superseded owners are kept.
             self.owners.superseded.clear();
             self.owners.purged.clear();
         }
         self.owners.up = up;
+        self.show_owners();
         // Watchers are told only about owners whose visibility changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
         self.stirred = true;
         hidden.symmetric_difference(&hides).copied().collect()
+    }
+
+    fn show_owners(&mut self) {
+        let Owners { up, leases, .. } = &self.owners;
+        let shown = up.as_ref().map(|up| up.iter().copied().chain(leases.live()).collect());
+        self.store.show_owners(shown.as_ref());
+        self.store.show_leases_hide(self.owners.leases.hides_any());
+    }
+
+    /// Returns true if any record belongs to a client's lease, or did a moment ago.
+    pub fn has_leases(&self) -> bool {
+        !self.owners.leases.is_empty()
+    }
+
+    /// Returns true if `owner` is a lease whose records are hidden.
+    pub fn hides_lease(&self, owner: Incarnation) -> bool {
+        LeaseId::of_owner(owner).is_some() && self.owners.hides(owner)
+    }
+
+    /// Returns true if the last change was that of a grant or a term.
+    #[inline]
+    pub fn has_stale_leases(&self) -> bool {
+        self.owners.leases.are_stale()
+    }
+
+    /// Takes in changed grants and terms. Returns the owners whose records became hidden or
+    /// visible.
+    #[cold]
+    pub fn refresh_leases(&mut self) -> BTreeSet<Incarnation> {
+        let turned = self.owners.leases.refresh(&self.store, self.time);
+        self.show_leases(turned)
+    }
+
+    /// Hides the records of the leases whose term is over, and has the next sweeps remove those of
+    /// the leases that have ended. Returns the owners whose records became hidden or visible.
+    pub fn tick_leases(&mut self, stable: &VersionVector) -> BTreeSet<Incarnation> {
+        let turned = self.owners.leases.tick(self.time);
+        if self.owners.are_watched() && self.is_whole() {
+            self.owners.purged.extend(self.owners.leases.ended(|dot| stable.covers(dot)));
+            self.forget_purged();
+        }
+        self.store.show_leases_hide(self.owners.leases.hides_any());
+        self.show_leases(turned)
+    }
+
+    fn show_leases(&mut self, turned: Turned) -> BTreeSet<Incarnation> {
+        if turned.is_empty() || !self.owners.are_watched() {
+            return BTreeSet::new();
+        }
+        self.show_owners();
+        self.stirred = true;
+        turned.into_iter().filter(|(_, has_any)| *has_any).map(|(id, _)| id.owner()).collect()
+    }
+
+    /// Returns the next `most` writes for the leases whose term has ended by `time`. In a table
+    /// that no longer hides, all leases end, and their records stay.
+    pub fn lapses(
+        &self,
+        time: Millis,
+        stable: &VersionVector,
+        most: usize,
+    ) -> Vec<(LeaseId, Lapse)> {
+        let time = self.owners.are_watched().then_some(time);
+        self.owners.leases.lapses(time, |dot| stable.covers(dot)).take(most).collect()
     }
 
     /// Returns true if writes of `owner` are refused, because a newer process superseded the owner.
@@ -137,6 +207,6 @@ impl<S: Store> Replica<S> {
 
     fn hidden_owners(&self) -> impl Iterator<Item = Incarnation> + '_ {
         let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
-        known.filter(|owner| self.owners.hides(*owner))
+        known.filter(|owner| self.owners.hides(*owner) && LeaseId::of_keeper(*owner).is_none())
     }
 }

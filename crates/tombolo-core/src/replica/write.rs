@@ -2,6 +2,7 @@
 
 use super::{Removed, Replica};
 use crate::atomic::RequestRef;
+use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::entry::{Change, EntryRef, Mark};
 use crate::message::OpRef;
@@ -132,7 +133,8 @@ impl<S: Store> Replica<S> {
         };
         let keeps_copies = *is_bag && owners.are_watched();
         store.entries(key, &mut |entry| {
-            let hidden = owners.hides(entry.owner());
+            // Only the writes of a lease reach its grant and its term, and they see them.
+            let hidden = owners.hides(entry.owner()) && LeaseId::of_keeper(entry.owner()).is_none();
             let stays = hidden || keeps_copies && is_copy_of_another(&entry);
             if stays && !precedence.removes_unseen(entry.mark.epoch) || winner == Some(entry.dot) {
                 // The writer does not see a hidden value, so the write keeps it. Under

@@ -2,7 +2,8 @@
 
 use super::Table;
 use crate::budgets::Budget;
-use crate::clock::Dot;
+use crate::client_lease::{Lapse, LeaseId};
+use crate::clock::{Dot, VersionVector};
 use crate::replica::Sweep;
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
@@ -71,6 +72,7 @@ impl<S: Store> Table<S> {
             || self.content.renewals().len() > 0
             || !self.content.replica().clear_markers().is_empty()
             || self.is_turning()
+            || self.has_leases()
     }
 
     /// Returns true if a value may have expired by `time`, and has not been removed.
@@ -85,6 +87,9 @@ impl<S: Store> Table<S> {
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
         self.age_reclaimed();
+        if self.has_leases() {
+            self.content.tick_leases(&self.all_stable());
+        }
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
     }
@@ -97,12 +102,27 @@ impl<S: Store> Table<S> {
         }
         self.upkeep.rounds = 0;
         let seen = self.seen();
-        let stable = seen.iter().map(|(origin, _)| (origin, self.stable(origin))).collect();
+        let stable = self.all_stable();
         let reclaimed = self.content.replica_mut().reclaimed_mut();
         let dropped = reclaimed.rotate(seen, &stable, self.limits.waiting_bytes);
         if self.roster.has_forgotten() {
             self.overruns.add(Budget::Reclaimed, dropped);
         }
+    }
+
+    fn all_stable(&self) -> VersionVector {
+        self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
+    }
+
+    /// Returns true if any record belongs to a client's lease, or did a moment ago.
+    pub fn has_leases(&self) -> bool {
+        self.content.replica().has_leases()
+    }
+
+    /// Returns the next writes for the leases whose term ended more than `max_drift` before `time`.
+    pub fn lapses(&self, time: Millis) -> Vec<(LeaseId, Lapse)> {
+        let ended = Millis(time.0.saturating_sub(self.limits.max_drift));
+        self.content.replica().lapses(ended, &self.all_stable(), self.limits.step)
     }
 
     /// Stops counting the collection of the record `lifetime` as a key if it has expired by `time`,

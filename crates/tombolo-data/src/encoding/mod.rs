@@ -8,10 +8,12 @@
 
 pub(crate) mod batch;
 mod bytes;
+pub mod composite;
 mod decimal;
 mod extents;
 mod id;
 mod lifetime;
+mod objects;
 mod place;
 mod position;
 mod reach;
@@ -23,6 +25,7 @@ pub use decimal::Decimal;
 pub use extents::Extents;
 pub use id::StreamId;
 pub use lifetime::Lifetime;
+pub use objects::{Objects, SecondKey};
 pub use place::Place;
 pub use reach::{Reach, Tally};
 pub use stream::{STREAM_ENTRY, stream_filing};

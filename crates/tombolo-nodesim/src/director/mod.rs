@@ -87,6 +87,7 @@ async fn direct(plan: Plan, outside: &'static Process) {
     clients.push(spawn_local(work::listening::subscribers(cluster)));
     clients.push(spawn_local(work::listening::caches(cluster)));
     clients.push(spawn_local(work::programs::programs(cluster)));
+    clients.extend([true, false].map(|it| spawn_local(work::ancestors::programs(cluster, it))));
     for node in cluster.members() {
         spawn_local(work::late_reader(cluster, node));
     }

@@ -1,5 +1,6 @@
 //! The clients. Each kind of work is its own oracle, and judges by replies alone.
 
+pub mod ancestors;
 mod journal;
 mod ledger;
 pub mod listening;

@@ -191,7 +191,7 @@ impl Selector {
         self.keys.all() || self.keys.patterns().iter().any(fits)
     }
 
-    fn allows_all_keys(&self, needed: Access) -> bool {
+    pub(super) fn allows_all_keys(&self, needed: Access) -> bool {
         let fits = |it: &KeyPattern| it.access.includes(needed) && it.pattern == b"*";
         self.keys.all() || self.keys.patterns().iter().any(fits)
     }

@@ -218,6 +218,12 @@ impl User {
         Err(closest)
     }
 
+    /// True if the user may read and write every key of a table.
+    pub fn has_all_keys(&self, table: &str, database: &dyn Fn(u8) -> String) -> bool {
+        let both = crate::spec::Access::BOTH;
+        self.selectors().any(|it| it.allows_table(table, database) && it.allows_all_keys(both))
+    }
+
     /// True if the user may listen to a channel, or to all that match a pattern.
     pub fn may_hear(&self, channel: &[u8], is_pattern: bool) -> bool {
         self.selectors().any(|selector| selector.allows_channel(channel, is_pattern))

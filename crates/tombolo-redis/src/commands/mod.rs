@@ -13,6 +13,7 @@ mod generic;
 mod geo;
 mod hash;
 mod hyperloglog;
+mod leases;
 mod list;
 mod paging;
 mod random;
@@ -27,6 +28,7 @@ mod waits;
 
 pub(crate) use arguments::parse_database;
 pub use connection::pong;
+pub use leases::LEASE_ROWS;
 pub use server::check_flush_mode;
 pub(crate) use waits::supply;
 

@@ -30,7 +30,7 @@ pub(super) const ROWS: &[Spec] = &[
 const STRING_OVERHEAD: usize = 64;
 
 fn dbsize(at: &mut Transaction<'_>, _: Args<'_>, reply: &mut Reply) -> Done {
-    reply.count(at.keys());
+    reply.count(at.shown_keys());
     Ok(())
 }
 

@@ -90,16 +90,12 @@ fn smembers(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done
 }
 
 fn sismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(1), Set)?;
-    reply.integer(members.get(args.at(2)).is_some().into());
-    Ok(())
+    Ok(at.set_has(args.at(1), args.from(2), |has| reply.integer(has.into()))?)
 }
 
 fn smismember(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    let members = at.members(args.at(1), Set)?;
     reply.array(args.len() - 2);
-    args.from(2).for_each(|member| reply.integer(members.get(member).is_some().into()));
-    Ok(())
+    sismember(at, args, reply)
 }
 
 fn scard(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {

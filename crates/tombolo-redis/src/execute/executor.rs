@@ -165,6 +165,7 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
+        transaction.show_sets();
         let borrows = spec.has(REMOVES)
             && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
@@ -308,6 +309,10 @@ impl<'e> Executor<'e> {
                 run(transaction, args, reply)?;
                 self.note_lookups(transaction, spec, args, before);
             }
+            Run::OfUser(run) => {
+                self.has_begun = true;
+                run(transaction, self.header.manners.user, args, reply)?;
+            }
             Run::Pop(pop) => {
                 // As in Redis, a bad timeout is an error even if there is an element.
                 (pop.waits)(args)?;
@@ -381,12 +386,14 @@ impl<'e> Executor<'e> {
 
     fn check(&self, spec: &Spec, args: Args<'_>) -> Result<(), Denied> {
         let Some(user) = &self.user else { return Ok(()) };
+        let (spec, args) = self.host.commands.checked_as(spec, args);
         // The rights were already narrowed to the transaction's table, so no table name is needed.
         user.check(&Request { spec, args, table: "", database: &|_| String::new() })
     }
 
     fn note_refusal(&mut self, denied: Denied, spec: &Spec, args: Args<'_>, is_of_script: bool) {
         if self.notes.refused.len() < REFUSALS {
+            let (spec, args) = self.host.commands.checked_as(spec, args);
             let reason = denied.reason().to_owned();
             let object = denied.object(spec, args).to_vec();
             self.notes.refused.push(Refusal { reason, object, is_of_script });

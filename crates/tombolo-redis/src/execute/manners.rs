@@ -15,6 +15,8 @@ pub struct Manners {
     pub yields: Yields,
     /// A number for the transaction's table, the same on every node.
     pub table: u64,
+    /// A number for the client's user, the same on every node.
+    pub user: u64,
     /// The ticket with which the first command waits, if it is a blocking one.
     pub ticket: Option<Ticket>,
 }
@@ -35,9 +37,9 @@ impl Manners {
         }
     }
 
-    /// Returns the number of the table with this name.
-    pub fn number_of(table: &str) -> u64 {
-        tombolo_core::TableId::of(table).0
+    /// Returns the number of the table or the user with this name.
+    pub fn number_of(name: &str) -> u64 {
+        tombolo_core::TableId::of(name).0
     }
 }
 

@@ -41,6 +41,15 @@ const LONGEST_LINE: usize = 4_096;
 
 const PRELUDE: &str = include_str!("prelude.lua");
 
+const PURE: &str = include_str!("pure.lua");
+
+/// The code that an engine runs. A thread has an engine for each purpose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Clients,
+    Conflicts,
+}
+
 /// A script with its keys and arguments.
 pub(crate) struct Script<'a> {
     pub(crate) text: Text<'a>,
@@ -78,16 +87,18 @@ pub fn sha1_of(source: &[u8]) -> String {
 /// Calls `use_it` with this thread's Lua engine, within `limits`. `input` is the size of what the
 /// engine is given, in bytes.
 pub(super) fn with_engine<R>(
+    purpose: Purpose,
     limits: &Limits<'_>,
     input: usize,
     use_it: impl FnOnce(&Engine) -> mlua::Result<R>,
 ) -> Result<R, String> {
     limits.apply(|| {
         let run = || {
-            let engine = READY.take().map_or_else(|| Engine::new().map(Box::new), Ok)?;
+            let ready = READY.with(|ready| ready[purpose as usize].take());
+            let engine = ready.map_or_else(|| Engine::new(purpose).map(Box::new), Ok)?;
             let result = engine.prepare(input).and_then(|()| use_it(&engine));
             if engine.lua.used_memory() < KEPT_MEMORY {
-                READY.set(Some(engine));
+                READY.with(|ready| ready[purpose as usize].set(Some(engine)));
             }
             result
         };
@@ -108,7 +119,7 @@ pub(super) enum Ended {
 thread_local! {
     /// Cached engine for this thread's next script. Creating an engine takes longer than most
     /// scripts run.
-    static READY: Cell<Option<Box<Engine>>> = const { Cell::new(None) };
+    static READY: [Cell<Option<Box<Engine>>>; 2] = const { [const { Cell::new(None) }; 2] };
 }
 
 /// The state of the running script that the functions of the server share.
@@ -136,14 +147,15 @@ impl Run {
         self.limit.set(self.before.get() + grant);
         lua.set_memory_limit(self.limit.get())?;
         let step = (COPIED / grant).clamp(4, STEP);
-        if self.step.replace(step) != step {
-            // The hook is for all threads of the state, because a script can run in a coroutine.
-            let triggers = HookTriggers::new().every_nth_instruction(step as u32);
-            lua.set_global_hook(triggers, |_, _| {
-                limit::spend(limit::ROUND).map(|()| VmState::Continue)
-            })?;
-        }
-        Ok(())
+        if self.step.get() == step { Ok(()) } else { self.watch_every(lua, step) }
+    }
+
+    /// Checks the limits after each `step` instructions from now on.
+    fn watch_every(&self, lua: &Lua, step: usize) -> mlua::Result<()> {
+        self.step.set(step);
+        // The hook is for all threads of the state, because a script can run in a coroutine.
+        let triggers = HookTriggers::new().every_nth_instruction(step as u32);
+        lua.set_global_hook(triggers, |_, _| limit::spend(limit::ROUND).map(|()| VmState::Continue))
     }
 
     /// Calls `convert`, which makes values of Lua from `bytes` bytes.
@@ -212,7 +224,7 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    fn new() -> mlua::Result<Engine> {
+    fn new(purpose: Purpose) -> mlua::Result<Engine> {
         // Lua's `io`, `os` and `package` are left out, so that scripts cannot reach the machine.
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
@@ -220,7 +232,7 @@ impl Engine {
         patterns::install(&lua, &globals.get("string")?)?;
         let random = Random::default();
         random.install(&lua, &globals.get("math")?)?;
-        let (json, restore_json) = json::library(&lua)?;
+        let (json, restore_json) = json::library(&lua, purpose == Purpose::Conflicts)?;
         globals.raw_set("cjson", json)?;
         globals.raw_set("cmsgpack", msgpack::library(&lua)?)?;
         globals.raw_set("struct", pack::library(&lua)?)?;
@@ -229,6 +241,9 @@ impl Engine {
         let state = Rc::<Run>::default();
         let host = host(&lua, load.clone())?;
         add_commands(&lua, &host, &state)?;
+        if purpose == Purpose::Conflicts {
+            host.raw_set("restrict", lua.load(PURE).set_name("=redis").into_function()?)?;
+        }
         let (run, run_function, load_library) = lua.load(PRELUDE).set_name("=redis").call(host)?;
         let restore_json = Box::new(restore_json);
         let compiled = Cache::default();
@@ -310,6 +325,30 @@ impl Engine {
             return Ok(Ended::Failed(text, line));
         }
         value::write(reply, &result, self.state.protocol.get(), 0).map(|()| Ended::Replied)
+    }
+
+    /// Runs a library anew, and calls a conflict function of it within a budget of work and memory.
+    /// Returns true and its result, or false and its failure.
+    pub(super) fn run_pure(
+        &self,
+        library: Text<'_>,
+        name: &str,
+        key: &[u8],
+        values: &[&[u8]],
+        (work, memory): (u64, usize),
+    ) -> mlua::Result<(bool, Value)> {
+        let lua = &self.lua;
+        let body = self.compile(library)?.map_err(Error::runtime)?;
+        // The moments of the collector and of the hook must not depend on earlier calls.
+        lua.gc_stop();
+        lua.set_memory_limit(lua.used_memory() + memory)?;
+        self.state.watch_every(lua, limit::ROUND as usize)?;
+        limit::allow_work(work);
+        let keys = strings(lua, [key].into_iter())?;
+        let ended =
+            self.run_function.call((body, name, keys, strings(lua, values.iter().copied())?));
+        lua.gc_restart();
+        ended
     }
 }
 

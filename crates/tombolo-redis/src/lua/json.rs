@@ -30,6 +30,8 @@ struct Settings {
     sparse_safe: usize,
     /// True if decoded arrays are marked, so that an empty one is encoded as an array again.
     marks_arrays: bool,
+    /// True if the fields of objects are encoded in the order of their names.
+    sorts: bool,
 }
 
 /// Treatment of infinite numbers and of values that are not a number.
@@ -48,11 +50,13 @@ const DEFAULTS: Settings = Settings {
     sparse_ratio: 2,
     sparse_safe: 10,
     marks_arrays: false,
+    sorts: false,
 };
 
 /// Returns the library, and a function that restores its settings.
-pub(super) fn library(lua: &Lua) -> mlua::Result<(Table, impl Fn() + use<>)> {
-    let settings = Rc::new(Cell::new(DEFAULTS));
+pub(super) fn library(lua: &Lua, sorts: bool) -> mlua::Result<(Table, impl Fn() + use<>)> {
+    let defaults = Settings { sorts, ..DEFAULTS };
+    let settings = Rc::new(Cell::new(defaults));
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cjson")?;
     library.raw_set("_VERSION", "2.1.0")?;
@@ -71,9 +75,10 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<(Table, impl Fn() + use<>)> {
     let decode =
         lua.create_function(move |lua, text: LuaString| decode(lua, &text.as_bytes(), set.get()))?;
     library.raw_set("decode", decode)?;
-    library.raw_set("new", lua.create_function(|lua, ()| Ok(self::library(lua)?.0))?)?;
+    library
+        .raw_set("new", lua.create_function(move |lua, ()| Ok(self::library(lua, sorts)?.0))?)?;
     add_settings(lua, &library, &settings)?;
-    Ok((library, move || settings.set(DEFAULTS)))
+    Ok((library, move || settings.set(defaults)))
 }
 
 fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> mlua::Result<()> {
@@ -173,10 +178,11 @@ fn encode_object(
     depth: usize,
 ) -> mlua::Result<()> {
     out.push(b'{');
-    let mut is_first = true;
+    let first = out.len();
+    let mut fields = Vec::new();
     table.for_each(|key: Value, value: Value| {
-        separate(!is_first, out);
-        is_first = false;
+        separate(out.len() > first, out);
+        let start = out.len();
         match &key {
             Value::String(text) => quote(&text.as_bytes(), out)?,
             // JSON keys must be strings, so numeric keys are quoted.
@@ -188,8 +194,17 @@ fn encode_object(
             }
         }
         out.push(b':');
-        encode(lua, &value, out, settings, depth + 1)
+        encode(lua, &value, out, settings, depth + 1)?;
+        fields.extend(settings.sorts.then_some(start..out.len()));
+        Ok(())
     })?;
+    if fields.len() > 1 {
+        super::limit::spend((out.len() - first) as u64 / 8)?;
+        let mut fields: Vec<_> = fields.into_iter().map(|field| &out[field]).collect();
+        fields.sort_unstable();
+        let sorted = fields.join(&b',');
+        out[first..].copy_from_slice(&sorted);
+    }
     out.push(b'}');
     Ok(())
 }

@@ -7,7 +7,7 @@ use tombolo_data::Meter;
 
 use super::{
     compiler::Text,
-    engine::{Engine, with_engine},
+    engine::{Engine, Purpose, with_engine},
     errors::failure_text,
     header::LibraryHeader,
     limit::{self, Limits, TIME_IS_OVER},
@@ -58,7 +58,11 @@ impl Library {
     pub fn load(source: &[u8], meter: Option<Meter>) -> Result<Library, String> {
         let header = LibraryHeader::parse(source)?;
         let limits = Limits::new(meter, Some(LONGEST_LOAD), &|| false);
-        let load = || with_engine(&limits, source.len(), |engine| functions_of(engine, source));
+        let load = || {
+            with_engine(Purpose::Clients, &limits, source.len(), |engine| {
+                functions_of(engine, source)
+            })
+        };
         let functions = limits
             .with_growing_memory(load)
             .flatten()

@@ -59,6 +59,8 @@ pub(super) enum Stop {
     TimeOver,
     Killed,
     Stack,
+    /// A conflict function has done all the work that it may.
+    Spent,
     /// Lua has used up its memory, and another run gets more.
     Outgrown,
 }
@@ -70,6 +72,7 @@ impl Stop {
             Stop::TimeOver => TIME_IS_OVER,
             Stop::Killed => "Script killed by user with SCRIPT KILL.",
             Stop::Stack => "stack overflow",
+            Stop::Spent => "it has used up its budget of instructions",
             Stop::Outgrown => NO_MEMORY,
         }
     }
@@ -96,6 +99,8 @@ pub struct Limits<'a> {
     /// Address of the top of the stack at the start of the run.
     stack_base: Cell<usize>,
     stop: Cell<Option<Stop>>,
+    /// Units of work that are left, for a function that no clock limits.
+    work: Cell<Option<u64>>,
 }
 
 /// The items that scripts have worked on. A loop that is endless by mistake mostly repeats a few
@@ -129,7 +134,13 @@ impl<'a> Limits<'a> {
             unchecked: Cell::new(0),
             stack_base: Cell::new(0),
             stop: Cell::new(None),
+            work: Cell::new(None),
         }
+    }
+
+    /// The limits of a conflict function, which has one run.
+    pub(super) fn for_conflict() -> Limits<'static> {
+        Limits { run: Cell::new(GRANTS.len() - 1), ..Limits::new(None, None, &|| false) }
     }
 
     /// The meter, if it allows only short work.
@@ -208,6 +219,10 @@ impl<'a> Limits<'a> {
         if self.stack_base.get().abs_diff(stack_top()) > STACK {
             return Some(Stop::Stack);
         }
+        if let Some(left) = self.work.get() {
+            self.work.set(Some(left.saturating_sub(units)));
+            return (units > left).then_some(Stop::Spent);
+        }
         let is_due = self.time.is_some() && self.is_look_due();
         if let Some(meter) = self.short() {
             if is_due {
@@ -264,6 +279,14 @@ fn stack_top() -> usize {
 /// Returns the bytes that Lua may take for the running script, whose largest input has `input`.
 pub(super) fn grant(input: usize) -> mlua::Result<usize> {
     RUNNING.with(|limits| limits.grant(input))
+}
+
+/// Ends the running function after `units` of further work.
+pub(super) fn allow_work(units: u64) {
+    RUNNING.with(|limits| {
+        limits.unchecked.set(0);
+        limits.work.set(Some(units));
+    });
 }
 
 /// Gives the short scripts of a call the time [`COMPILING`], once.

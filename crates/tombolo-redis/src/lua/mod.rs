@@ -5,6 +5,7 @@
 
 mod bits;
 mod compiler;
+mod conflict;
 mod engine;
 mod errors;
 mod header;
@@ -20,6 +21,7 @@ mod script;
 mod value;
 
 pub(crate) use compiler::Text;
+pub use conflict::decide;
 pub use engine::sha1_of;
 pub(crate) use engine::{Ask, Script};
 pub use header::only_reads;

@@ -321,6 +321,10 @@ function rawset(of, name, value)
   return set_raw(of, name, value)
 end
 
+if host.restrict then
+  host.restrict()
+end
+
 host.redis = redis
 local globals = _G
 local environment = readonly(globals)

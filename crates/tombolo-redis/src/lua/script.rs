@@ -1,7 +1,7 @@
 //! Compiling and running a script.
 
 use super::compiler::Text;
-use super::engine::{Ended, Execute, Script, sha1_of, with_engine};
+use super::engine::{Ended, Execute, Purpose, Script, sha1_of, with_engine};
 use super::limit::Limits;
 use crate::protocol::{Failure, Reply};
 
@@ -15,7 +15,8 @@ const WORD: usize = 32;
 /// The text of the error reply, if the script is not valid.
 pub fn check(source: &[u8], limits: &Limits<'_>) -> Result<(), String> {
     let text = Text { source, text_of: None, is_library: false };
-    let compile = || with_engine(limits, source.len(), |engine| engine.compile(text));
+    let compile =
+        || with_engine(Purpose::Clients, limits, source.len(), |engine| engine.compile(text));
     limits.with_growing_memory(compile)?.map(drop).map_err(|failure| failure.to_string())
 }
 
@@ -31,7 +32,8 @@ pub(crate) fn run(
     reply: &mut Reply,
 ) -> Result<(), Failure> {
     let input = script.text.source.len() + script.args.size() + WORD * script.args.len();
-    let ended = with_engine(limits, input, |engine| engine.run(script, execute, reply));
+    let ended =
+        with_engine(Purpose::Clients, limits, input, |engine| engine.run(script, execute, reply));
     match ended.map_err(Failure::Other)? {
         Ended::Replied => Ok(()),
         Ended::Invalid(failure) => Err(failure),

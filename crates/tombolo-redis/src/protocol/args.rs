@@ -66,6 +66,11 @@ impl<'a> Args<'a> {
         self.from(index).any(|word| word.eq_ignore_ascii_case(option.as_bytes()))
     }
 
+    /// The command that begins with the word at `index`, which must exist.
+    pub fn inner(self, index: usize) -> Args<'a> {
+        Args { spans: &self.spans[index..], ..self }
+    }
+
     /// The words from `index` on. Empty if there are fewer.
     pub fn from(self, index: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + Clone {
         self.spans.get(index..).unwrap_or_default().iter().map(move |span| span.of(self.bytes))

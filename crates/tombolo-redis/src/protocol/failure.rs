@@ -125,7 +125,10 @@ impl From<TransactionError> for Failure {
             }
             TransactionError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
             TransactionError::MemoryFull => Failure::MemoryFull,
-            TransactionError::OnlyStrings => Failure::Other(format!("WRONGTYPE {error}")),
+            TransactionError::OnlyStrings | TransactionError::OnlySets => {
+                Failure::Other(format!("WRONGTYPE {error}"))
+            }
+            TransactionError::NoLease => Failure::Other(format!("NOLEASE {error}")),
             _ => Failure::Other(format!("ERR {error}")),
         }
     }

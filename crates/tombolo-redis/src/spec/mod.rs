@@ -16,5 +16,6 @@ pub use row::{
     Spec, WHILE_JOINING, WRITE,
 };
 pub(crate) use row::{LEADER, row};
+pub(crate) use row::{WITH_WORDS, WRAPS};
 pub(crate) use run::{Divided, Nothing, PORTION, Waits};
 pub use run::{Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};

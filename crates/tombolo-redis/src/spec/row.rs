@@ -36,6 +36,11 @@ pub const FLUSHES: u16 = 1 << 11;
 pub const REMOVES: u16 = 1 << 12;
 /// The command reads the time of the selected table, and none of its keys.
 pub const READS_TIME: u16 = 1 << 13;
+/// Flag: another command begins behind [`WITH_WORDS`] words, and the rights are those to that one.
+pub(crate) const WRAPS: u16 = 1 << 14;
+
+/// Number of the words before the command inside TOMBOLO WITH.
+pub(crate) const WITH_WORDS: usize = 3;
 
 /// Description and implementation of a command or subcommand.
 #[derive(Clone, Copy)]
@@ -161,6 +166,11 @@ impl Spec {
     /// Says that the positions of the keys follow from the options.
     pub(crate) const fn keys_found_by(self, find: fn(Args<'_>) -> Range<usize>) -> Spec {
         Spec { find_keys: Some(find), ..self }
+    }
+
+    /// Says that the command [wraps](WRAPS) another.
+    pub(crate) const fn wraps(self) -> Spec {
+        Spec { flags: self.flags | WRAPS, ..self }
     }
 
     /// Says that a value follows each of the keys that were found.

@@ -14,6 +14,8 @@ pub type Done = Result<(), Failure>;
 pub enum Run {
     /// A function on the data of one table.
     Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Done),
+    /// The same, with a number for the client's user.
+    OfUser(fn(&mut Transaction<'_>, u64, Args<'_>, &mut Reply) -> Done),
     /// A function that takes an element or reads an entry, for which a client may wait.
     Pop(Pop),
     /// A script in Lua. The first argument is its text or its name.

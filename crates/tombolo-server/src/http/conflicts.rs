@@ -45,7 +45,7 @@ pub(super) async fn resolve(Call(caller, query): Call<ResolveQuery>) -> Answer {
         (None, None, true) => Choice::Delete,
         _ => return Err(bad(what)),
     };
-    let receipt = operate::resolve(&table, &key, choice, Ack::Local, PATIENCE).await?;
+    let receipt = operate::resolve(&table, &key, choice, None, Ack::Local, PATIENCE).await?;
     written(&table, receipt)
 }
 

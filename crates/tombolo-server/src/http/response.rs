@@ -67,7 +67,9 @@ impl From<OperationError> for ApiError {
             OperationError::Leader(..) | OperationError::Uncertain(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            OperationError::Conflict(_) | OperationError::Write(_) => StatusCode::CONFLICT,
+            OperationError::Conflict(_)
+            | OperationError::Outdated(_)
+            | OperationError::Write(_) => StatusCode::CONFLICT,
         };
         Self::new(code, error.to_string())
     }

@@ -3,6 +3,7 @@
 use axum::extract::Extension;
 use axum::http::StatusCode;
 use axum::response::Response;
+use tombolo::Policy;
 
 use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
@@ -10,6 +11,7 @@ use super::rights::Caller;
 use super::view::{DeclareQuery, NameQuery};
 use crate::declare::{self, DeclarationChanges, Field};
 use crate::operate::{self, OperationError};
+use crate::resp::policies;
 use crate::strict;
 
 pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
@@ -18,8 +20,9 @@ pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
 
 pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
     declare::check_name(&query.name).map_err(bad)?;
-    let declaration = changes(&query)?.declaration();
+    let mut declaration = changes(&query)?.declaration();
     declaration.check().map_err(bad)?;
+    prepare(&caller, &query.name, &mut declaration.policy).await?;
     declare::check_room(caller.node(), &query.name).map_err(OperationError::from)?;
     let node = caller.node();
     let server = caller.state.settings.activity.server();
@@ -29,8 +32,20 @@ pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
 }
 
 pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
-    operate::alter(caller.node(), &query.name, changes(&query)?).await?;
+    let mut changes = changes(&query)?;
+    if let Some(policy) = &mut changes.policy {
+        operate::table(caller.node(), &query.name)?;
+        prepare(&caller, &query.name, policy).await?;
+    }
+    operate::alter(caller.node(), &query.name, changes).await?;
     show(&caller, &query.name)
+}
+
+async fn prepare(caller: &Caller, table: &str, policy: &mut Policy) -> Result<(), ApiError> {
+    if !policies::may_choose(caller.rights(), table, policy) {
+        return Err(ApiError::new(StatusCode::FORBIDDEN, policies::NEEDED));
+    }
+    Ok(policies::prepare(caller.node(), table, policy).await?)
 }
 
 pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {

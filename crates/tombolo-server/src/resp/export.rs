@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, mpsc};
+use tombolo::Kind;
 use tombolo::backup::BackupError;
 use tombolo::raw::{RawTable, TableCapture, cluster_time};
 use tombolo_data::Value;
@@ -85,6 +86,9 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
         let name = table.name();
         let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
         match numbers.next() {
+            _ if table.kind() == Kind::Bag && !table.is_empty() => {
+                left_out.push(format!("table {name}: Redis has no bags"));
+            }
             Some(number) if has_keys(&table) => {
                 let twice = |it| format!("database {it}: its table {name} is database {number}");
                 left_out.extend(numbers.map(twice));

@@ -13,6 +13,7 @@ pub(crate) mod commands;
 mod connection;
 mod data;
 mod dispatch;
+mod events;
 mod eviction;
 mod export;
 mod failure;
@@ -24,6 +25,7 @@ mod notify;
 mod numbering;
 mod overruled;
 mod own_tables;
+pub(crate) mod policies;
 mod sentinel;
 mod session;
 mod settings;
@@ -123,6 +125,7 @@ pub fn run(
 fn set_procedures(node: &Arc<Node>) -> Arc<Waiters> {
     // The node owns its procedures, so they must not keep it running.
     let weak = Arc::downgrade(node);
+    node.set_interpreter(policies::Lua::new(Arc::downgrade(node)));
     let waiters = Arc::<Waiters>::default();
     let [of_calls, of_errands] = [Arc::clone(&waiters), Arc::clone(&waiters)];
     node.set_procedure(PROCEDURE, move |transaction, call| {
@@ -181,8 +184,11 @@ async fn listen(
                     shared.enforce_rights(None);
                 }
             }
-            // Another node may have created a database.
-            Some(_) = events.next() => shared.notifier.refresh(),
+            Some(event) = events.next() => {
+                events::publish(&shared.node, &event);
+                // Another node may have created a database.
+                shared.notifier.refresh();
+            }
             () = &mut keeping_policy => unreachable!("it never returns"),
             () = shutdown.cancelled() => break,
             // Reap finished tasks, whose results would otherwise accumulate in the set.
@@ -241,6 +247,7 @@ async fn follow_cluster(shared: Arc<Shared>) {
     tokio::join!(
         keep_saved(&shared.node, NUMBERS, || shared.close_renumbered()),
         keep_saved(&shared.node, USERS, || {}),
+        keep_saved(&shared.node, policies::TEXTS, || {}),
         keep_saved(&shared.node, SETTINGS, || shared.notifier.refresh()),
         overruled::warn(&shared),
         shared.follow_strict_tables(),

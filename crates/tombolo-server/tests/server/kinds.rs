@@ -93,9 +93,9 @@ fn commands_for_another_kind_say_what_to_do() {
     client.refused("tombolo previous k", &["WRONGTYPE", "declare it kind=ordered_set"]);
     client.ask("get k", "$1|v|");
     client.ask("select b", "+OK|");
-    for line in ["get k", "set k v", "sadd k x", "smembers k", "watch k", "keys *", "eval return 0"]
-    {
-        client.refused(line, &["WRONGTYPE", "kind=bag", "SELECT another"]);
+    client.ask("sadd k x", ":1|");
+    for line in ["get k", "set k v", "hset other f v"] {
+        client.refused(line, &["WRONGTYPE"]);
     }
     client.refused("tombolo first", &["WRONGTYPE", "kind=bag"]);
     client.ask("echo still", "$5|still|");

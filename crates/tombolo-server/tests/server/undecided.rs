@@ -3,6 +3,8 @@
 use crate::conflicts::declared;
 use crate::support::{Client, Server, cut, heal, until, whole};
 use std::collections::BTreeSet;
+use tombolo::{Declaration, Policy};
+use tombolo_platform::task::block_on;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Command, words};
 use tombolo_redis::spec::{Run, WRITE};
@@ -16,7 +18,10 @@ const BLIND: &str = "del delex mset psetex restore set setex unlink";
 
 /// Starts two daemons, on which the keys from 0 to `keys` have siblings.
 fn in_conflict(consistency: &str, keys: usize) -> ([Server; 2], [Client; 2]) {
-    let (servers, mut clients) = declared(&format!("policy resolve(r) consistency {consistency}"));
+    let (servers, mut clients) = declared(&format!("policy newest consistency {consistency}"));
+    // As a Rust program would, which has left since. A daemon refuses such a policy.
+    let change = |it| Declaration { policy: Policy::Resolve("r".into()), ..it };
+    block_on(servers[0].node.admin().alter_with("t", change)).unwrap();
     cut(&servers);
     for (value, client) in clients.iter_mut().enumerate() {
         let pairs: Vec<_> = (0..keys).map(|key| format!("{key} {value}")).collect();

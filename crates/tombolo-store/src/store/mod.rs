@@ -63,6 +63,7 @@ impl Records {
         let records = Arc::new(Records {
             commits: 0.into(),
             is_catching_up: false.into(),
+            leases_hide: false.into(),
             strings: 0.into(),
             changes: 0.into(),
             collections: Collections::new(pages),
@@ -296,6 +297,10 @@ impl Store for ConcurrentStore {
         // A `BTreeSet` iterates in sorted order, which `show_owners` requires.
         let up = up.map(|up| up.iter().copied().collect::<Arc<[Incarnation]>>());
         self.records.lens.show_owners(up);
+    }
+
+    fn show_leases_hide(&mut self, hides_any: bool) {
+        self.records.leases_hide.store(hides_any, std::sync::atomic::Ordering::Relaxed);
     }
 
     fn show_catching_up(&mut self, is_catching_up: bool) {

@@ -223,9 +223,14 @@ fn every_kind_and_policy() {
         (Policy::Ignore, "13", "07"),
         (Policy::YieldIsland, "13", "08"),
     ];
+    // Level 16 is frozen only by its release.
+    let lua = Declaration { policy: Policy::Lua("f@1".to_owned()), ..Declaration::default() };
+    let mut out = Vec::new();
+    encode_message(&mut out, &declare(lua, Vec::new()));
+    assert_eq!(out, hex("17000000 02 05 7573657273 01 09 03 664031 01 01 00 01 00 00 00 00 00 01"));
     for policy in (0..=u8::MAX).filter_map(Policy::numbered) {
         let number = policy.facts().number;
-        let has_case = cases.iter().any(|(case, ..)| case.facts().number == number);
+        let has_case = number == 9 || cases.iter().any(|(case, ..)| case.facts().number == number);
         assert!(has_case, "the policy {policy} has no golden bytes here");
     }
     for (policy, length, golden) in cases {

@@ -248,14 +248,14 @@ fn unknown_values_in_a_declaration_are_refused() {
     let cases: [(&[u8], &str); 5] = [
         (b"\x01\x01\x01\x01\0\x01\0\0\0\x03", "encoding"),
         (b"\x04\x01\x01\x01\0\x01\0\0", "kind of table"),
-        (b"\x01\x09\x01\x01\0\x01\0\0", "policy"),
+        (b"\x01\x0a\x01\x01\0\x01\0\0", "policy"),
         (b"\x01\x01\x03\x01\0\x01\0\0", "owner down"),
         (b"\x01\x01\x01\x03\0\x01\0\0", "merge"),
     ];
     for (declaration, field) in cases {
         let (refused, problem) = declaration_refused(declaration);
         assert_eq!(refused, field);
-        assert!(matches!(problem, Problem::Unknown(3 | 4 | 9)));
+        assert!(matches!(problem, Problem::Unknown(3 | 4 | 10)));
     }
     let (field, problem) = declaration_refused(b"\x01\x05\x02\x01\x01\0\x01\0\0");
     assert_eq!((field, problem), ("second key of the policy", Problem::Unknown(2)));

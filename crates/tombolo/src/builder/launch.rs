@@ -226,6 +226,7 @@ impl NodeBuilder {
                 zone: self.zone.take(),
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
+                functions: self.functions.names().iter().map(|it| Profile::number_of(it)).collect(),
             },
             clusters,
             address,

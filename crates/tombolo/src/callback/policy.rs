@@ -7,7 +7,8 @@ use crate::clock::moment;
 use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
-use tombolo_core::{Declaration, EntryRef, Millis, Policy};
+use tombolo_core::{Declaration, EntryRef, Kind, Millis, Policy};
+use tombolo_data::encoding::{Objects, SecondKey};
 use tombolo_data::{Merged, Subject};
 use tombolo_store::{Shown, View};
 
@@ -19,8 +20,15 @@ pub(crate) fn has_function(policy: &Policy) -> bool {
 
 /// Returns true if the policy calls a function of the program: a resolver or a version function.
 fn calls_program(policy: &Policy) -> bool {
-    matches!(policy, Policy::Resolve(_))
-        || policy.field().is_some_and(|it| Path::parse(it).is_err())
+    matches!(policy, Policy::Lua(_)) || registered_name(policy).is_some()
+}
+
+/// Returns the name under which a program must have registered the function of a policy.
+pub(crate) fn registered_name(policy: &Policy) -> Option<&str> {
+    match policy {
+        Policy::Resolve(name) => Some(name),
+        _ => policy.field().filter(|field| Path::parse(field).is_err()),
+    }
 }
 
 /// Policy of a table, with the functions that it needs to judge siblings.
@@ -33,6 +41,9 @@ pub(crate) struct Judge {
     versions: Option<Versions>,
     /// True if the policy calls a function of the program.
     pub(crate) calls_program: bool,
+    /// The form of the records if the table is a bag.
+    pub(crate) objects: Objects,
+    is_bag: bool,
     trouble: Trouble,
 }
 
@@ -64,7 +75,12 @@ impl Judge {
             // Any other text is the name of a version function that the program registered.
             Err(_) => Versions::Named(field.to_owned()),
         });
+        let second = policy.per().and_then(|field| Path::parse(field).ok()).map(|path| {
+            Arc::new(move |object: &[u8]| Some(path.find(object)?.to_bytes())) as SecondKey
+        });
         Judge {
+            objects: Objects(second),
+            is_bag: declared.kind == Kind::Bag,
             table: table.to_owned(),
             codec: Codec::new(table, declared.kind),
             policy: policy.clone(),
@@ -105,6 +121,7 @@ impl Judge {
             }
             Policy::LastVersion(_) | Policy::LastModified { .. } => self.latest(key, siblings),
             Policy::Resolve(name) => self.resolved(name, key, siblings),
+            Policy::Lua(function) => self.interpreted(function, key, siblings),
             _ => unreachable!("clippy refuses a policy without an arm"),
         }
     }
@@ -141,9 +158,29 @@ impl Judge {
 
     /// True if the policy calls a function that is not registered on this node.
     pub(crate) fn lacks_function(&self) -> bool {
-        match &self.versions {
-            Some(Versions::Named(name)) => self.functions.versioner(name).is_none(),
+        match (&self.policy, &self.versions) {
+            (Policy::Lua(function), _) => {
+                !self.functions.interpreter().is_some_and(|it| it.has(function))
+            }
+            (_, Some(Versions::Named(name))) => self.functions.versioner(name).is_none(),
             _ => self.calls_program && self.resolver().is_none(),
+        }
+    }
+
+    /// True if the function is missing, and may still come: its text travels in another table.
+    pub(crate) fn awaits_function(&self) -> bool {
+        matches!(self.policy, Policy::Lua(_)) && self.lacks_function()
+    }
+
+    /// Returns the decision of a function in Lua. It has a budget, so no clock watches it.
+    fn interpreted(&self, function: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
+        let Some(interpreter) = self.functions.interpreter() else {
+            return Verdict::Undecided(format!("this node cannot run the function {function}"));
+        };
+        let values: Vec<_> = siblings.iter().map(|it| it.value.unwrap_or_default()).collect();
+        match interpreter.decide(function, key, &values) {
+            Ok(value) => value.map_or(Verdict::Delete, Verdict::Value),
+            Err(cause) => Verdict::Undecided(format!("the function {function} {cause}")),
         }
     }
 
@@ -209,6 +246,10 @@ impl View for Judge {
 
     fn has_function(&self) -> bool {
         self.calls_program || self.policy == Policy::MergeOnly
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        self.is_bag.then(|| self.objects.clone())
     }
 }
 

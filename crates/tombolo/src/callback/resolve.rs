@@ -7,6 +7,7 @@ use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use tombolo_data::Interpreter;
 
 pub use crate::codec::field::Scalar as Version;
 pub use tombolo_store::{Resolution, Resolver, Sibling};
@@ -24,6 +25,7 @@ pub(crate) struct Functions {
     pub(crate) tasks: Arc<Tasks>,
     resolvers: RwLock<BTreeMap<String, ResolverFor>>,
     versioners: RwLock<BTreeMap<String, Versioner>>,
+    interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
 }
 
 impl Functions {
@@ -37,6 +39,19 @@ impl Functions {
 
     pub(crate) fn resolver(&self, name: &str, table: &Codec) -> Option<Arc<dyn Resolver>> {
         self.resolvers.read().get(name).map(|make| make(table))
+    }
+
+    pub(crate) fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
+        *self.interpreter.write() = Some(interpreter);
+    }
+
+    pub(crate) fn interpreter(&self) -> Option<Arc<dyn Interpreter>> {
+        self.interpreter.read().clone()
+    }
+
+    /// The names of all resolvers and version functions.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.resolvers.read().keys().chain(self.versioners.read().keys()).cloned().collect()
     }
 
     pub(crate) fn versioner(&self, name: &str) -> Option<Versioner> {

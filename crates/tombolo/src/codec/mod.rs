@@ -2,7 +2,6 @@
 
 mod borrow;
 mod compact;
-pub(crate) mod composite;
 pub(crate) mod field;
 pub(crate) mod json;
 pub(crate) mod key;

@@ -13,9 +13,16 @@ pub(crate) struct Profile {
     pub(crate) strict_numbers: Vec<u8>,
     /// True if the node has a data directory, and was built with strict tables.
     pub(crate) can_keep_log: bool,
+    /// Hashes of the names of the node's resolvers and version functions.
+    pub(crate) functions: Vec<u32>,
 }
 
 impl Profile {
+    /// Returns the number for the name of a function.
+    pub(crate) fn number_of(function: &str) -> u32 {
+        tombolo_core::TableId::of(function).0 as u32
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("a vector takes any size")
     }

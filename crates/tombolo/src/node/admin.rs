@@ -1,11 +1,13 @@
 //! Administrative operations.
 
 use super::{Node, check_fields};
+use crate::callback::policy::registered_name;
 use crate::model::error::WriteError;
 use crate::model::unchanged::Unchanged;
 use crate::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
+use tombolo_core::Policy;
 use tombolo_core::{AdminError, Declaration, Encoding};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
@@ -58,6 +60,7 @@ impl<'n> Admin<'n> {
             let old = table.declaration();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
+            self.node.engine().prepare_policy(&new.policy).map_err(AdminError::Invalid)?;
             // A program declares its typed tables without naming their encoding.
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
@@ -66,6 +69,9 @@ impl<'n> Admin<'n> {
                 table.takes_collections() && !table.shared.records().collections().is_empty();
             if has_collections && !new.takes_collections() {
                 return Err(AdminError::Collections(name.to_owned()));
+            }
+            if new.owner_down != old.owner_down && table.shared.with(|it| it.has_leases()) {
+                return Err(AdminError::Leases(name.to_owned()));
             }
             if !self.is_logged(&table) {
                 let name = table.shared.declared_name();
@@ -80,6 +86,15 @@ impl<'n> Admin<'n> {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns the name of the resolver or version function of a policy, if no member that this
+    /// node has met has registered it. `None` also before an upgrade from 0.2.0 is finished, whose
+    /// nodes do not tell their functions.
+    pub fn missing_function(self, policy: &Policy) -> Option<&str> {
+        let engine = self.node.engine();
+        let name = registered_name(policy).filter(|_| engine.has_logged_catalog())?;
+        (!engine.membership().has_function(name)).then_some(name)
     }
 
     /// Looks up a table. A strict one has all changes that were acknowledged before.

@@ -195,6 +195,12 @@ impl Node {
         self.engine().procedures().set(name, &(Arc::new(procedure) as _));
     }
 
+    /// Lets this node decide the conflicts of tables with [`Policy::Lua`](crate::Policy::Lua).
+    /// Without an interpreter it shows their newest values, and refuses writes that depend on them.
+    pub fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
+        self.engine().tables().functions.set_interpreter(Arc::new(interpreter));
+    }
+
     /// Opens the table `name`. If the cluster does not have it, creates it on every node, as a
     /// `set` whose last writer wins.
     ///
@@ -408,6 +414,7 @@ impl Node {
         declaration: Declaration,
     ) -> Result<RawTable, CreateError> {
         check_table(name, &declaration)?;
+        self.engine().prepare_policy(&declaration.policy).map_err(CreateError::Invalid)?;
         loop {
             if self.raw_table(name).is_none() {
                 self.handle.strict.look_up(name, self.ack.1).await?;

@@ -66,6 +66,7 @@ impl Procedures {
             Some(procedure) => procedure(transaction, call.argument)?,
             None => {
                 let procedure = self.find(call.procedure).ok_or(Refused::NoProcedure)?;
+                transaction.show_sets();
                 let run = || procedure(transaction, call.argument);
                 let answer = match call.is_long {
                     true => self.tasks.call("procedure", Some(table.name()), run),

@@ -2,9 +2,11 @@
 
 use crate::callback::policy::has_function;
 use std::cell::Cell;
-use std::ops::Range;
+use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
+use tombolo_core::Incarnation;
 use tombolo_core::{Declaration, Entry, EntryRef, Millis, fragment_of};
+use tombolo_data::Objects;
 use tombolo_data::{Collection, Due, Records, Rules, Sampled, TransactionError, Usage};
 use tombolo_store::Reader;
 
@@ -72,6 +74,31 @@ impl Records for Fragments<'_> {
 
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
         self.of_key(key).map_or(Ok(None), |reader| reader.decide(key, siblings))
+    }
+
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.of_key(key).into_iter().for_each(|reader| reader.entries(key, see));
+    }
+
+    // Leases, and the sets of a bag, need a table of one fragment.
+    fn owners(&self) -> Option<Arc<[Incarnation]>> {
+        None
+    }
+
+    fn leases_hide(&self) -> bool {
+        false
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        None
+    }
+
+    fn ascend(
+        &self,
+        _: [Bound<&[u8]>; 2],
+        _: Millis,
+        _: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+    ) {
     }
 
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>> {
@@ -148,5 +175,6 @@ pub(super) fn rules(declaration: &Declaration) -> Rules {
     let share =
         declaration.max_memory.map(|_| whole.max_bytes / usize::from(declaration.fragments));
     let has_function = has_function(&declaration.policy);
-    Rules { max_bytes: share.unwrap_or(usize::MAX), has_function, ..whole }
+    let is_bag = whole.is_bag && declaration.fragments == 1;
+    Rules { is_bag, max_bytes: share.unwrap_or(usize::MAX), has_function, ..whole }
 }

@@ -1,8 +1,8 @@
 //! Ranges of keys that watchers follow, and an index that finds the watchers of a key.
 
-use crate::codec::composite;
 use std::ops::Bound;
 use tombolo_data::Subject;
+use tombolo_data::encoding::composite;
 
 /// Selection of the keys whose changes a watch reports.
 #[derive(Clone, PartialEq, Eq, Debug)]

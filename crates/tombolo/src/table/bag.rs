@@ -1,8 +1,6 @@
 //! Bags: any number of distinct objects under one key (rule 11).
 
 use crate::clock::now;
-use crate::codec::composite;
-use crate::codec::field::Path;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
 use crate::table::fragments::LastWrites;
@@ -12,6 +10,7 @@ use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 use std::time::SystemTime;
 use tombolo_core::Kind;
+use tombolo_data::encoding::composite;
 
 impl RawTable {
     /// Adds an object to a bag. A bag holds equal objects once. Adding an object that already
@@ -112,7 +111,7 @@ impl RawTable {
     /// True if the policy names a second key. Objects are then identified by that field, not by all
     /// their bytes.
     pub(crate) fn has_second_key(&self) -> bool {
-        self.second_key().is_some()
+        self.shared.judge().objects.0.is_some()
     }
 
     /// Returns the objects of a key of a bag.
@@ -146,25 +145,8 @@ impl RawTable {
     }
 
     /// Returns the composite key under which an object is kept, and the value that is stored there.
-    /// With a second key the value is the whole object. Otherwise it is empty, because the
-    /// composite key contains the object.
     pub(crate) fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
-        let mut composite = Vec::with_capacity(key.len() + object.len() + 2);
-        let Some(second) = self.second_key() else {
-            composite::encode(&mut composite, key, object);
-            return (composite, b"");
-        };
-        // An object without the field is identified by its own bytes. The leading 0 keeps these
-        // apart from the bytes of a field, which never begin with 0.
-        let whole = || [&[0], object].concat();
-        let identity = second.find(object).map_or_else(whole, |field| field.to_bytes());
-        composite::encode(&mut composite, key, &identity);
-        (composite, object)
-    }
-
-    /// Returns the field that the policy names as second key (`per=FIELD`), if it names one.
-    pub(crate) fn second_key(&self) -> Option<Path> {
-        self.shared.declaration().policy.per().and_then(|field| Path::parse(field).ok())
+        self.shared.judge().objects.place(key, object)
     }
 
     /// Returns the composite keys of all objects of a key, in order.

@@ -1,6 +1,5 @@
 //! Batches: several writes of one table that readers see together or not at all.
 
-use crate::codec::composite;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
@@ -9,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::Kind;
+use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 
 /// Writes of one [`RawTable`] that are made together, in their order; from [`RawTable::batch`].

@@ -6,11 +6,11 @@ use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::shared::SharedTable;
 use crate::table::RawTable;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Conflict as CoreConflict, Entry, Incarnation, Kind, Outcome};
-use tombolo_data::{Aspect, StreamEntry, StreamPart, Subject, Transaction, stored};
+use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
+use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
 use tombolo_status::{Conflict, KeyEvent, LedgerStatus, Undecided};
 
 /// Bytes of values at which a list of undecided keys ends. They are copied under the table's lock.
@@ -55,6 +55,9 @@ pub enum ResolveError {
     /// The key was written after the merge, and undoing the merge would overwrite that write.
     #[error("key {0:?} was written since, which undoing would overwrite; resolve it with a value")]
     Changed(String),
+    /// The key has other values than those that the decision was made for. Read them again.
+    #[error("key {0:?} has other values by now; read its siblings, and decide again")]
+    OtherSiblings(String),
     /// The key holds nothing.
     #[error("key {0:?} holds nothing")]
     Nothing(String),
@@ -93,9 +96,12 @@ struct Writers<'t> {
 
 impl Writers<'_> {
     fn dot(&self, entry: &Entry) -> String {
-        let origin = entry.dot.origin;
+        self.name(entry.dot)
+    }
+
+    fn name(&self, Dot { origin, seq }: Dot) -> String {
         let node = self.names.get(&origin).cloned();
-        format!("{}:{}", node.unwrap_or_else(|| format!("{:016x}", origin.0)), entry.dot.seq)
+        format!("{}:{seq}", node.unwrap_or_else(|| format!("{:016x}", origin.0)))
     }
 
     fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
@@ -192,6 +198,9 @@ impl RawTable {
     /// node sees, and ends the alarm on every node. A sibling that is kept keeps its owner; see
     /// [`OwnerDown`](crate::OwnerDown).
     ///
+    /// With `seen`, the [dots](KeyEvent::dot) of the siblings that the decision was made for, the
+    /// leader writes only if the key has exactly these. So one of several rivals succeeds.
+    ///
     /// # Errors
     ///
     /// [`ResolveError`], which says whether the write was made.
@@ -203,10 +212,28 @@ impl RawTable {
         &self,
         key: &[u8],
         choice: Choice<'_>,
+        seen: Option<&[&str]>,
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
         let part = self.part(key);
+        let writers = self.writers();
+        let check = || {
+            let Some(seen) = seen else { return Ok(()) };
+            let held = part.records().siblings(key, part.now());
+            let held: BTreeSet<_> = held.iter().map(|it| writers.name(it.entry().dot)).collect();
+            let is_same = held == seen.iter().map(|dot| (*dot).to_owned()).collect();
+            if is_same { Ok(()) } else { Err(ResolveError::OtherSiblings(self.key_text(key))) }
+        };
+        let order = if seen.is_some() { Order::Leader } else { Order::Table };
+        if seen.is_some() && check().is_err() {
+            // The caller may have seen them on a node that is ahead of this one.
+            let read = |at: &mut Transaction<'_>| {
+                stored::depend_on(at, key);
+                check()
+            };
+            self.propose(part, ack, timeout, read).await?;
+        }
         let siblings = part.peek(|machine| machine.visible(key, part.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
@@ -221,7 +248,7 @@ impl RawTable {
             }
             Choice::Delete => (None, None),
             Choice::Take(dot) => {
-                let writers = self.writers();
+                check()?;
                 let Some(entry) = siblings.iter().find(|it| writers.dot(it) == dot) else {
                     let known = siblings.iter().map(|entry| writers.dot(entry)).collect();
                     return Err(ResolveError::NoSibling { wanted: dot.to_owned(), known });
@@ -229,7 +256,7 @@ impl RawTable {
                 (entry.value.as_deref(), Some(entry))
             }
         };
-        self.rewrite(key, value, chosen, || Ok(()), ack, timeout).await
+        self.rewrite(key, value, chosen, (order, check), ack, timeout).await
     }
 
     /// Writes `value` to a record, or deletes it, if `check` passes. The value is that of
@@ -239,7 +266,7 @@ impl RawTable {
         record: &[u8],
         value: Option<&[u8]>,
         original: Option<&Entry>,
-        check: impl Fn() -> Result<(), ResolveError>,
+        (order, check): (Order, impl Fn() -> Result<(), ResolveError>),
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
@@ -258,7 +285,10 @@ impl RawTable {
                 .map_err(WriteError::from)?;
             check()
         };
-        Ok(self.write_with(part, ack, timeout, write).await?.0)
+        Ok(match order {
+            Order::Table => self.write_with(part, ack, timeout, write).await?.0,
+            Order::Leader => self.propose(part, ack, timeout, write).await?.0,
+        })
     }
 
     /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
@@ -293,7 +323,7 @@ impl RawTable {
         };
         let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().rank());
         let value = newest.and_then(|entry| entry.value.as_deref());
-        self.rewrite(key, value, newest, is_unchanged, ack, timeout).await
+        self.rewrite(key, value, newest, (Order::Table, is_unchanged), ack, timeout).await
     }
 
     fn writers(&self) -> Writers<'_> {
@@ -340,7 +370,7 @@ impl RawTable {
                 return format!("{} {}", text(subject.key), text(name));
             }
         }
-        match crate::codec::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
+        match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
             Some((key, identity)) => {
                 format!("{} {}", self.show_key(&key), self.show_value(identity, usize::MAX))
             }

@@ -1,6 +1,5 @@
 //! Another node's copy of a table, read over the link part by part.
 
-use crate::codec::composite;
 use crate::engine::schedule::give_way;
 use crate::mesh::link::Link;
 use crate::table::{RawTable, Value};
@@ -8,6 +7,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Cursor, Kind, TableId};
+use tombolo_data::encoding::composite;
 use tombolo_platform::timer;
 use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
 

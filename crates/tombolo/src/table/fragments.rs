@@ -1,7 +1,6 @@
 //! Tables with several fragments. Each fragment is locked, synced and acknowledged on its own;
 //! users see one table.
 
-use crate::codec::composite;
 use crate::handle::Handle;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::shared::SharedTable;
@@ -10,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Kind, TableId, fragment_of};
+use tombolo_data::encoding::composite;
 
 impl RawTable {
     /// Creates the table whose first fragment is `shared`. The other fragments exist by then,

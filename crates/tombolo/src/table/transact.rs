@@ -91,7 +91,8 @@ impl RawTable {
     ///
     /// `run` holds up every writer of the table, and must not use the table in any other way. It is
     /// called again if the table has a resolver, and a key changes meanwhile. In a table of several
-    /// fragments, `key` chooses the one that `run` can use. In others any key will do.
+    /// fragments, `key` chooses the one that `run` can use. In others any key will do. The keys of
+    /// a bag are sets.
     ///
     /// # Errors
     ///
@@ -117,11 +118,20 @@ impl RawTable {
         &self,
         key: &[u8],
         order: Order,
-        run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
-        self.must_not_be_bag()?;
-        self.must_not_be_typed()?;
-        self.transact_in(self.part(key), order, run)
+        self.must_have_keys()?;
+        self.transact_in(self.part(key), order, |transaction| {
+            transaction.show_sets();
+            run(transaction)
+        })
+    }
+
+    /// Refuses a table in which a transaction finds neither strings nor sets of bytes.
+    #[inline]
+    fn must_have_keys(&self) -> Result<(), WriteError> {
+        self.fragments.as_ref().map_or(Ok(()), |_| self.must_not_be_bag())?;
+        self.must_not_be_typed()
     }
 
     /// Does the same as [`RawTable::try_transaction`], in any kind of table.
@@ -167,8 +177,7 @@ impl RawTable {
             let both = |all: Reads, watch: &&KeyWatch| Some(all.and(watch.condition()?));
             watches.try_fold(Reads::default(), both).ok_or(Refused::Changed)
         };
-        self.must_not_be_bag()?;
-        self.must_not_be_typed()?;
+        self.must_have_keys()?;
         let part = self.part(key);
         unless_changed.iter().try_for_each(|watch| watch.check_decided())?;
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };

@@ -6,7 +6,6 @@ use super::target::by_own_clock;
 use super::walk::{Iter, Source};
 
 use crate::codec::Codec;
-use crate::codec::composite;
 use crate::codec::packed::Packed;
 use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value, readable};
 use crate::model::debug_as;
@@ -19,6 +18,7 @@ use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
+use tombolo_data::encoding::composite;
 
 /// A replicated bag (`kind=bag`): any number of distinct objects under one key.
 ///

@@ -2,11 +2,12 @@
 
 use super::Table;
 use super::walk::Range;
-use crate::codec::{Codec, DecodeError, EncodesAs, composite};
+use crate::codec::{Codec, DecodeError, EncodesAs};
 use crate::model::error::ReadError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::Bound;
+use tombolo_data::encoding::composite;
 
 /// A key type that supports prefixes of type `P`.
 ///

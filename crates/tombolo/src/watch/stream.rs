@@ -5,7 +5,6 @@ use super::content::Content;
 use super::deadlines::Deadlines;
 use super::{Cursor, WatchEvent};
 use crate::clock::ClockOffset;
-use crate::codec::composite;
 use crate::model::debug_as;
 use crate::shared::SharedTable;
 use crate::shared::hub::{BATCH, Found, Inbox};
@@ -19,6 +18,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tombolo_core::{ChangeKind, KeyChange, Kind};
+use tombolo_data::encoding::composite;
 use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject};
 use tombolo_store::Kept;
 
@@ -85,9 +85,9 @@ enum Looked {
 impl Watch {
     pub(super) fn new(raw: &RawTable, filter: Filter, start: Start<'_>) -> Watch {
         let engine = raw.engine();
-        let shape = match (raw.kind(), raw.second_key()) {
-            (Kind::Bag, None) => Shape::Objects,
-            (Kind::Bag, Some(_)) => Shape::Versions,
+        let shape = match (raw.kind(), raw.has_second_key()) {
+            (Kind::Bag, false) => Shape::Objects,
+            (Kind::Bag, true) => Shape::Versions,
             _ => Shape::Values,
         };
         let span = Span::new(filter, shape != Shape::Values);

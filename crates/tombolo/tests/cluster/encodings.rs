@@ -161,7 +161,7 @@ async fn raw_writes_of_other_bytes_are_refused() {
         raw.call(Call::default(), Ack::All, PATIENCE).await.err(),
     ];
     assert!(errors.iter().all(|error| *error == Some(WriteError::Typed)), "{errors:?}");
-    assert!(raw.resolve(key, Choice::Value(b"two"), Ack::All, PATIENCE).await.is_err());
+    assert!(raw.resolve(key, Choice::Value(b"two"), None, Ack::All, PATIENCE).await.is_err());
     assert_eq!((table.len(), table.get("a").unwrap()), (1, Some(1)));
 }
 

@@ -119,7 +119,7 @@ fn call_raw(db: &Database) {
     each!(raw.look_latest(SHORT, |_| ()));
     each!(raw.write(&[op()], Ack::All, SHORT), raw.write_atomic(op(), Ack::All, SHORT));
     each!(raw.call(Call::default(), Ack::All, SHORT), raw.undo("0", Ack::All, SHORT));
-    each!(raw.resolve(b"key", Choice::Value(b"1"), Ack::All, SHORT));
+    each!(raw.resolve(b"key", Choice::Value(b"1"), None, Ack::All, SHORT));
     each!(raw.watch(Filter::All).with_prompt_expiry().next());
     let mut watch = raw.watch_keys([&b"absent"[..]]);
     _ = poll_once(watch.arrival());

@@ -46,6 +46,6 @@ async fn a_value_that_resolves_a_conflict_gets_the_latest_expiry() {
     let latest = tables[0].get(b"k").unwrap().expires();
     heal_all(&nodes);
     until("there are siblings", || tables[1].siblings(b"k").len() == 2).await;
-    tables[1].resolve(b"k", Choice::Value(b"3"), Ack::All, PATIENCE).await.unwrap();
+    tables[1].resolve(b"k", Choice::Value(b"3"), None, Ack::All, PATIENCE).await.unwrap();
     assert_eq!(tables[1].get(b"k").unwrap().expires(), latest);
 }

@@ -209,7 +209,10 @@ async fn an_alteration_applies_to_all_fragments_but_cannot_change_their_number()
     assert_eq!(status(&nodes[0]).siblings, 50);
     for key in keys(50) {
         assert_eq!(tables[0].siblings(&key).len(), 2);
-        tables[0].resolve(&key, Choice::Value(b"decided"), Ack::Local, PATIENCE).await.unwrap();
+        tables[0]
+            .resolve(&key, Choice::Value(b"decided"), None, Ack::Local, PATIENCE)
+            .await
+            .unwrap();
     }
     until("nothing waits", || tables.iter().all(|table| table.undecided(99).is_empty())).await;
     equal(&tables).await;

@@ -93,11 +93,13 @@ async fn merge_only_keeps_both_and_raises_an_alarm_until_somebody_decides() {
         panic!("the node ended");
     };
     assert_eq!(tokio::time::timeout(PATIENCE, told).await.unwrap(), b"both");
-    let wrong =
-        tables[0].resolve(b"both", Choice::Take("n9:1"), Ack::Local, PATIENCE).await.unwrap_err();
+    let wrong = tables[0]
+        .resolve(b"both", Choice::Take("n9:1"), None, Ack::Local, PATIENCE)
+        .await
+        .unwrap_err();
     assert!(wrong.to_string().contains("n1:"), "{wrong}");
     let older = open.siblings[0].dot.clone();
-    tables[0].resolve(b"both", Choice::Take(&older), Ack::Local, PATIENCE).await.unwrap();
+    tables[0].resolve(b"both", Choice::Take(&older), None, Ack::Local, PATIENCE).await.unwrap();
     until("the alarm is over", || tables.iter().all(|table| table.undecided(10).is_empty())).await;
     assert!(read_everywhere(&tables, b"both", Some(b"one")));
     let settled = tables[1].conflicts();

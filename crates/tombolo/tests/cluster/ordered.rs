@@ -185,7 +185,7 @@ async fn a_follower_resolves_and_undoes_conflicts() {
     assert_eq!(again, Err(ResolveError::Changed("k".to_owned())));
 
     let older = keeps[1].siblings(b"k").remove(0);
-    keeps[1].resolve(b"k", Choice::Take(&older.dot), Ack::All, PATIENCE).await.unwrap();
+    keeps[1].resolve(b"k", Choice::Take(&older.dot), None, Ack::All, PATIENCE).await.unwrap();
     for table in &keeps {
         assert_eq!((value(table, b"k"), table.siblings(b"k").len()), (older.value.clone(), 1));
     }

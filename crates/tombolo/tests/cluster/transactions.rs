@@ -252,7 +252,7 @@ async fn a_transaction_stays_in_one_fragment() {
     });
     assert_eq!(all.unwrap_err(), WriteError::Fragments);
     assert_eq!(table.len(), 0);
-    let bag = Declaration { kind: tombolo::Kind::Bag, ..Declaration::default() };
+    let bag = Declaration { kind: tombolo::Kind::Bag, fragments: 4, ..Declaration::default() };
     let bag = node.raw_table_with("bag", bag).await.unwrap();
     let refused = bag.try_transaction(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
     assert!(matches!(refused, Err(WriteError::Kind(_))), "{refused:?}");

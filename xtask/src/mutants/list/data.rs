@@ -98,8 +98,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: SADD skips a member that is there",
         seeds: 4000,
         file: "set.rs",
-        right: "self.0.insert(member, &[], None)",
-        wrong: "Ok(self.0.get(member)?.is_none() && self.0.insert(member, &[], None)?)",
+        right: "editor.insert(member, &[], None)",
+        wrong: "Ok(editor.get(member)?.is_none() && editor.insert(member, &[], None)?)",
     },
     Mutant {
         name: "data: ZINCRBY writes the new score",
@@ -382,7 +382,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "data: a renewed sum is as new as a reset beside it",
         seeds: 0,
-        file: "writes.rs",
+        file: "writes/mod.rs",
         right: "part.role.is_sum() || part.role == Role::Lifetime",
         wrong: "part.role == Role::Lifetime",
     },

@@ -65,8 +65,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "10: a writer replaces what is hidden",
         seeds: 0,
         file: "replica/write.rs",
-        right: "            let hidden = owners.hides(entry.owner());\n",
-        wrong: "            let hidden = false && owners.hides(entry.owner());\n",
+        right: "let hidden = owners.hides(entry.owner()) &&",
+        wrong: "let hidden = false && owners.hides(entry.owner()) &&",
     },
     Mutant {
         name: "10: superseded owners are let in",
@@ -135,8 +135,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "10: the records of an owner that is down are shown",
         seeds: 0,
         file: "replica/owners.rs",
-        right: "is_some_and(|up| !up.contains(&owner))",
-        wrong: "is_some_and(|up| false && !up.contains(&owner))",
+        right: "is_some_and(|up| !up.contains(&owner) &&",
+        wrong: "is_some_and(|up| false && !up.contains(&owner) &&",
     },
     Mutant {
         name: "ready: a new table makes a node unready",

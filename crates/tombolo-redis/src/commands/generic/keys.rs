@@ -27,7 +27,8 @@ pub(super) fn exists(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 }
 
 pub(super) fn type_of(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
-    reply.simple(at.value(args.at(1), type_name));
+    let is_set = at.has_sets() && at.exists(args.at(1));
+    reply.simple(if is_set { "set" } else { at.value(args.at(1), type_name) });
     Ok(())
 }
 

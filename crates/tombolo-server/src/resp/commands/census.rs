@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use tombolo::Kind;
 use tombolo::raw::RawTable;
 
 use crate::databases::has_keys;
@@ -47,7 +48,11 @@ impl Census {
             return sample;
         }
         // Keys are scanned in the order of their hashes, so that the first ones are a fair sample.
-        let keys = if has_keys(table) { table.look(|at| at.keys()) } else { table.len() };
+        let keys = if has_keys(table) && table.kind() != Kind::Bag {
+            table.look(|at| at.keys())
+        } else {
+            table.len()
+        };
         let share = sample.expires as f64 / sample.keys.max(1) as f64;
         Census { keys, expires: (share * keys as f64) as usize, ..sample }
     }

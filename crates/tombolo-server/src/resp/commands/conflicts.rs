@@ -7,7 +7,7 @@ use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec
 
 use super::row::{Row, boxed, later, now};
 use crate::operate;
-use crate::operate::{LISTED, MOST_LISTED};
+use crate::operate::{LISTED, MOST_LISTED, OperationError};
 use crate::resp::failure;
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
@@ -21,7 +21,7 @@ pub(super) const ROWS: &[Row] = &[
     now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
         "All values of a key.").keys(Keys(2, 2, 1))).takes_mib(1),
     later(boxed!(resolve), Spec::server("tombolo|resolve", -5, 0, Group::Server,
-        "table key TAKE dot|VALUE value|DELETE",
+        "table key TAKE dot|VALUE value|DELETE [IF dot [dot ...]]",
         "Resolves a conflict: decides what the key holds.").keys(Keys(3, 3, 1))
         .needs(Access::WRITE, Access::WRITE).listed_in(&[Category::Write])
         .scope(|_| Scope::Named(2))).takes_mib(128),
@@ -114,32 +114,40 @@ fn siblings(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     Ok(())
 }
 
-/// Parses the new content of a key, as given to RESOLVE.
-fn parse_choice(args: Args<'_>) -> Result<Choice<'_>, Failure> {
+/// Parses the new content of a key, as given to RESOLVE, and the dots behind IF.
+fn parse_choice(args: Args<'_>) -> Result<(Choice<'_>, Option<Vec<&str>>), Failure> {
     let is = |name: &[u8]| args.at(4).eq_ignore_ascii_case(name);
-    let choice = match (args.get(5), args.len()) {
-        (Some(dot), 6) if is(b"take") && dot.len() <= 512 => {
-            str::from_utf8(dot).ok().map(Choice::Take)
-        }
-        (Some(value), 6) if is(b"value") => Some(Choice::Value(value)),
-        (None, _) if is(b"delete") => Some(Choice::Delete),
-        _ => None,
+    let dot = |at| str::from_utf8(args.get(at)?).ok().filter(|dot| dot.len() <= 512);
+    let parse = || {
+        let (choice, end) = match () {
+            () if is(b"take") => (Choice::Take(dot(5)?), 6),
+            () if is(b"value") => (Choice::Value(args.get(5)?), 6),
+            () => (is(b"delete").then_some(Choice::Delete)?, 5),
+        };
+        let Some(word) = args.get(end) else { return Some((choice, None)) };
+        let seen = (end + 1..args.len()).map(dot).collect::<Option<Vec<_>>>()?;
+        (word.eq_ignore_ascii_case(b"if") && !seen.is_empty()).then_some((choice, Some(seen)))
     };
-    let text = "ERR give the new content of the key: TAKE dot, VALUE value or DELETE";
-    choice.ok_or_else(|| Failure::other(text))
+    let text = "ERR give the new content of the key: TAKE dot, VALUE value or DELETE. IF and the \
+                dots of its siblings may follow";
+    parse().ok_or_else(|| Failure::other(text))
 }
 
 async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let choice = parse_choice(args)?;
+    let (choice, seen) = parse_choice(args)?;
     let table = operate::table(&session.shared.node, &whole_name(args.at(2)))?;
     session.authorize_record(&table, args.at(3))?;
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }
     let Settings { ack, ack_timeout, .. } = session.shared.settings;
-    let receipt = operate::resolve(&table, args.at(3), choice, ack, ack_timeout).await?;
-    session.writes.settled(&table, receipt);
-    reply.ok();
+    match operate::resolve(&table, args.at(3), choice, seen.as_deref(), ack, ack_timeout).await {
+        Err(OperationError::Outdated(_)) => reply.null(),
+        resolved => {
+            session.writes.settled(&table, resolved?);
+            reply.ok();
+        }
+    }
     Ok(())
 }
 
@@ -179,7 +187,7 @@ mod tests {
             let refusal = with_args(line, |args| Wanted::parse(args).unwrap_err().to_string());
             assert!(refusal.contains(part), "{line}: {refusal}");
         }
-        for words in ["take", "value", "delete now", "keep", "take a b"] {
+        for words in ["take", "value", "delete now", "keep", "take a b", "delete if"] {
             let line = format!("tombolo resolve t k {words}");
             let refusal = with_args(&line, |args| parse_choice(args).err().unwrap().to_string());
             assert!(refusal.contains("TAKE dot, VALUE value or DELETE"), "{words}: {refusal}");

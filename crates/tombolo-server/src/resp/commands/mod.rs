@@ -80,7 +80,9 @@ pub(super) fn row_of(spec: &Spec) -> Option<&'static Row> {
 #[inline]
 pub(super) fn run_of(spec: &Spec) -> Run {
     match spec.run {
-        spec::Run::Data(_) | spec::Run::Pop(_) | spec::Run::Script(_) => Run::OnData,
+        spec::Run::Data(_) | spec::Run::OfUser(_) | spec::Run::Pop(_) | spec::Run::Script(_) => {
+            Run::OnData
+        }
         spec::Run::Server(position) => ROWS[position].run,
         spec::Run::Help => Run::Now(help_text),
         spec::Run::Ping => Run::Now(greeting::ping),

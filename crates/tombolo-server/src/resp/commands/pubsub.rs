@@ -95,6 +95,7 @@ fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Repl
         let count = confirmed(kind, session);
         confirm(kind, "subscribe", Some(name), count, reply);
     }
+    session.note_listener();
     session.note_subscriptions();
     Ok(())
 }

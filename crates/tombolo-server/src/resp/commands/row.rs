@@ -77,6 +77,10 @@ pub(super) const fn waits(run: Later, spec: Spec) -> Row {
     row(Run::Waits(run), spec)
 }
 
+pub(super) const fn on_data(spec: Spec) -> Row {
+    row(Run::OnData, spec)
+}
+
 pub(super) const fn multi(spec: Spec) -> Row {
     row(Run::Multi, spec)
 }

@@ -1,19 +1,19 @@
 //! TOMBOLO subcommands on the cluster and its tables.
 
-use tombolo::Declaration;
 use tombolo::status::{
     HeldStatus, LinkStatus, MemberStatus, PreviewStatus, StrictStatus, TableStatus,
 };
-use tombolo_redis::DATABASES;
+use tombolo::{Declaration, Policy};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
+use tombolo_redis::{DATABASES, LEASE_ROWS};
 
 use super::config::parse_memory;
-use super::row::{Row, boxed, help, later, now};
+use super::row::{Row, boxed, help, later, now, on_data};
 use crate::declare::{DeclarationChanges, Field};
 use crate::operate::OperationError;
-use crate::resp::failure;
 use crate::resp::session::Session;
+use crate::resp::{failure, policies};
 use crate::time::millis;
 use crate::{declare, operate};
 
@@ -54,6 +54,8 @@ pub(super) const ROWS: &[Row] = &[
     now(fingerprint, Spec::server("tombolo|fingerprint", -2, 0, Group::Server, "[table]",
         "A checksum that is equal on nodes with equal content.").listed_in(&[Category::Read])
         .scope(|args| if args.len() > 2 { Scope::Named(2) } else { Scope::Selected })),
+    on_data(LEASE_ROWS[0]),
+    on_data(LEASE_ROWS[1]),
     help(Spec::help("tombolo|help", Group::Server)),
 ];
 
@@ -243,7 +245,8 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 }
 
 async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (name, declaration, index) = parse_create(args)?;
+    let (name, mut declaration, index) = parse_create(args)?;
+    prepare(session, &name, &mut declaration.policy).await?;
     let node = &session.shared.node;
     declare::check_room(node, &name).map_err(failure::of_write)?;
     session.shared.create_table(&name, declaration, index).await?;
@@ -263,14 +266,26 @@ fn parse_create(args: Args<'_>) -> Result<(String, Declaration, Option<u8>), Fai
 }
 
 async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (changes, index) = parse_changes(args)?;
+    let (mut changes, index) = parse_changes(args)?;
     if index.is_some() {
         let text = "ERR CREATE gives a table its INDEX, also one that is there already";
         return Err(Failure::other(text));
     }
-    operate::alter(&session.shared.node, &whole_name(args.at(2)), changes).await?;
+    let name = whole_name(args.at(2));
+    if let Some(policy) = &mut changes.policy {
+        operate::table(&session.shared.node, &name)?;
+        prepare(session, &name, policy).await?;
+    }
+    operate::alter(&session.shared.node, &name, changes).await?;
     reply.ok();
     Ok(())
+}
+
+async fn prepare(session: &mut Session, table: &str, policy: &mut Policy) -> Done {
+    if !policies::may_choose(session.record_rights(), table, policy) {
+        return Err(Failure::NoPermission(policies::NEEDED.to_owned()));
+    }
+    Ok(policies::prepare(&session.shared.node, table, policy).await?)
 }
 
 async fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {

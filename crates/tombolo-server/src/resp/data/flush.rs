@@ -25,6 +25,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
         let mut keys: Vec<Vec<u8>> = Vec::new();
         cursor = table.look(|at| {
             keys.clear();
+            at.show_sets();
             at.scan(cursor, PORTION.0, |key| keys.push(key.to_vec()))
         });
         while !keys.is_empty() {

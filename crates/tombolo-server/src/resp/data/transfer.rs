@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use tombolo::raw::RawTable;
-use tombolo::{Refused, WriteError};
+use tombolo::{Kind, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
 use tombolo_redis::spec::{Done, Route, Transfer};
 use tombolo_redis::{Announces, Call, Ended, Header};
@@ -71,7 +71,7 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     }
     session.authorize_database(transfer.database)?;
     let there = session.shared.open_database(transfer.database).await?;
-    if !has_keys(&there) {
+    if !has_keys(&there) || there.kind() == Kind::Bag {
         let text = "WRONGTYPE the other database is kind=bag, is typed or has fragments";
         return Err(Failure::other(text));
     }

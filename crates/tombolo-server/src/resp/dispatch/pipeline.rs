@@ -128,16 +128,14 @@ impl Pipeline {
             && spec.takes(args.len())
             && session.permits(spec, args).is_ok()
             && !is_client_paused(session, spec, args);
-        match (&spec.run, run_of(spec)) {
+        match run_of(spec) {
             _ if !may_join => false,
-            (spec::Run::Data(_) | spec::Run::Pop(_) | spec::Run::Script(_), _) => {
-                self.offer_on_data(session, spec, args)
-            }
-            (_, Run::Multi) if self.open.is_none() && takes_transactions(session) => {
+            Run::OnData => self.offer_on_data(session, spec, args),
+            Run::Multi if self.open.is_none() && takes_transactions(session) => {
                 self.begin(spec);
                 true
             }
-            (_, Run::Exec) => self.end(spec),
+            Run::Exec => self.end(spec),
             _ => false,
         }
     }
@@ -188,6 +186,8 @@ impl Pipeline {
             None if writes => self.let_all_travel(),
             None => {}
         }
+        // The end of a lease hides its records from the commit on, so no later read may share that.
+        self.is_closed |= matches!(spec.run, spec::Run::OfUser(_)) && args.has_option(2, "revoke");
         if let spec::Run::Script(_) = spec.run {
             let stored = self.stored.get_or_insert_default();
             if stored.iter().all(|known| known.source().name != args.at(1)) {

@@ -6,8 +6,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use tombolo::WatchEvent;
 use tombolo::raw::RawTable;
+use tombolo::{Kind, WatchEvent};
 use tombolo_data::{Announcement, Aspect, CollectionType::Counter, Subject};
 
 use super::notices;
@@ -37,6 +37,9 @@ impl Endings {
         if subject.aspect == Aspect::Lifetime {
             return self.names_of_lifetime(table, key, subject, event);
         }
+        if table.kind() == Kind::Bag {
+            return self.names_of_object(key, event);
+        }
         let is_string = subject.aspect == Aspect::String;
         if let WatchEvent::Delete { expires, .. } = event {
             let is_over = is_string && expires.is_some_and(|at| notices::has_passed(table, at));
@@ -59,6 +62,18 @@ impl Endings {
         match is_string {
             true => notices::names(table, event),
             false => notices::names_of_member(table, subject, event),
+        }
+    }
+
+    fn names_of_object(&mut self, key: &Arc<[u8]>, event: &WatchEvent) -> &'static [Name] {
+        match event {
+            WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => {
+                self.shrunk = Some(Arc::clone(key));
+                &[(b's', "srem")]
+            }
+            // As in Redis, a member that is added again is no event.
+            WatchEvent::Update { .. } => &[],
+            _ => &[(b's', "sadd")],
         }
     }
 
@@ -97,7 +112,11 @@ impl Endings {
     /// event that follows them, if there is one.
     pub(super) fn emptied(&mut self, table: &RawTable, next: Option<&[u8]>) -> Option<Arc<[u8]>> {
         let key = self.shrunk.take_if(|key| Some(&key[..]) != next)?;
-        if table.look(|at| at.exists(&key)) {
+        let exists = table.look(|at| {
+            at.show_sets();
+            at.exists(&key)
+        });
+        if exists {
             self.refilled = Some(key);
             return None;
         }

@@ -408,6 +408,7 @@ impl Followed {
         }
         // Clients know a collection only by its key, not by the record keys of its members.
         let key = if is_member { subject.key.into() } else { Arc::clone(key) };
+        let is_member = is_member || self.table.kind() == tombolo::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
         // The channels of notifications have the number of the database in their names.
         if is_announced && !matches!(event, WatchEvent::Shown { .. }) {

@@ -234,9 +234,9 @@ pub(super) fn names(table: &RawTable, event: &WatchEvent) -> &'static [Name] {
     match event {
         // A delete carries no reason, so a record that is past its expiry counts as expired.
         WatchEvent::Delete { expires: Some(at), .. } if has_passed(table, *at) => EXPIRED,
-
-        WatchEvent::Delete { .. } | WatchEvent::Hidden { .. } => DELETED,
-
+        // Its lease has ended, or its node is down.
+        WatchEvent::Hidden { .. } => EXPIRED,
+        WatchEvent::Delete { .. } => DELETED,
         WatchEvent::Insert { expires: Some(_), .. } => {
             &[(b'n', "new"), (b'$', "set"), (b'g', "expire")]
         }

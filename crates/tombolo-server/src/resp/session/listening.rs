@@ -3,13 +3,18 @@
 use std::future::pending;
 use std::io;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tombolo::{Published, SubscribeError, Subscriber};
+use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::Done;
 
+use crate::resp::events;
 use crate::resp::kill::OWN_TOPICS;
+use crate::resp::shared::Shared;
+use crate::rights::Rights;
 
 /// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
 const SHARD: &[u8] = b"\0shard:";
@@ -64,6 +69,8 @@ pub(crate) struct Listening {
     shards: usize,
     /// True if other nodes may not know the latest subscriptions yet.
     is_new: bool,
+    /// The client's user, if there may be keys that it must not hear of.
+    pub(super) rights: Option<Box<(Arc<Shared>, Arc<User>)>>,
 }
 
 impl Listening {
@@ -146,7 +153,7 @@ impl Listening {
     ) -> Poll<io::Result<()>> {
         let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
         let message = ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?;
-        render(&message, reply);
+        render(&message, self.rights.as_deref(), reply);
         Poll::Ready(Ok(()))
     }
 
@@ -156,7 +163,7 @@ impl Listening {
         while reply.len() <= limit
             && let Some(message) = subscriber.try_next()
         {
-            render(&message, reply);
+            render(&message, self.rights.as_deref(), reply);
         }
     }
 
@@ -175,8 +182,14 @@ fn missed() -> io::Error {
     io::Error::other("the client has missed messages of its channels")
 }
 
-fn render(message: &Published, reply: &mut Reply) {
+fn render(message: &Published, rights: Option<&(Arc<Shared>, Arc<User>)>, reply: &mut Reply) {
     let Published { topic, pattern, message, .. } = message;
+    if let Some((shared, user)) = rights {
+        let rights = Rights { user, node: &shared.node, commands: shared.commands };
+        if !events::may_hear(rights, topic, message) {
+            return;
+        }
+    }
     if let Some(pattern) = pattern {
         reply.push(4);
         reply.text("pmessage");

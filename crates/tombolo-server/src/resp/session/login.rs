@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tombolo_redis::Manners;
 use tombolo_redis::acl::User;
 
 use crate::resp::acl::DEFAULT_USER;
@@ -11,6 +12,8 @@ use crate::resp::shared::Shared;
 /// The user that a connection acts as.
 pub(crate) struct Login {
     pub(crate) name: String,
+    /// The number of the name in [`Manners`].
+    pub(crate) number: u64,
     pub(crate) user: Arc<User>,
     /// False if the client still has to authenticate.
     pub(crate) is_done: bool,
@@ -33,9 +36,15 @@ impl Login {
         let user = shared.users.default_user();
         let is_done = shared.admits(&user, None, client);
         let name = DEFAULT_USER.to_owned();
-        let mut login = Login { name, user, is_done, is_unrestricted: false, generation, early };
+        let mut login =
+            Login { name, number: 0, user, is_done, is_unrestricted: false, generation, early };
         login.is_unrestricted = login.needs_no_checks();
         login
+    }
+
+    /// Returns the number of a user. That of the default user takes one byte in a call.
+    pub(super) fn number_of(name: &str) -> u64 {
+        if name == DEFAULT_USER { 0 } else { Manners::number_of(name) }
     }
 
     /// True if the client may do everything, and its login will not be checked again.

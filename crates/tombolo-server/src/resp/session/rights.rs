@@ -39,7 +39,9 @@ impl Session {
             self.log_refusal("auth", self.context(), command, Some(name));
             return Err(Failure::WrongPassword);
         };
-        self.login = Login { name, user, is_done: true, is_unrestricted: false, generation, early };
+        let number = Login::number_of(&name);
+        self.login =
+            Login { name, number, user, is_done: true, is_unrestricted: false, generation, early };
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
         self.shared.registry.authenticated(self.client.id);
@@ -47,10 +49,18 @@ impl Session {
     }
 
     /// Records the user for CLIENT LIST, and for the end of a deleted user's connections.
-    fn note_user(&self) {
+    fn note_user(&mut self) {
+        self.note_listener();
         let mut details = self.client.details();
         details.user.clone_from(&self.login.name);
         details.user_id = self.login.early.is_none().then_some(self.login.user.id);
+    }
+
+    /// Gives the subscriptions the present rights of the client.
+    pub(crate) fn note_listener(&mut self) {
+        let is_restricted = !self.login.is_unrestricted && self.listening.is_subscribed();
+        let rights = || Box::new((Arc::clone(&self.shared), Arc::clone(&self.login.user)));
+        self.listening.rights = is_restricted.then(rights);
     }
 
     /// Applies changes of the connection's user. Returns false if the connection must close,
@@ -102,6 +112,7 @@ impl Session {
         if self.login.is_unrestricted || self.client.is_sentinel {
             return Ok(());
         }
+        let (spec, args) = self.shared.commands.checked_as(spec, args);
         let database = |number| self.shared.table_name(number);
         self.login.user.check(&Request {
             spec,
@@ -130,6 +141,7 @@ impl Session {
             return Err(Failure::Loading);
         }
         self.permits(spec, args).map_err(|denied| {
+            let (spec, args) = self.shared.commands.checked_as(spec, args);
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
             Failure::NoPermission(denied.text(&self.login.name, spec))

@@ -145,7 +145,10 @@ impl Session {
         let Session { table_number: table, ticket, yields, .. } = *self;
         match may_lead_at_level_15(&self.shared.node) {
             true => Manners::default(),
-            false => Manners { yields, table, ticket, ..self.announcing(Announces::Commands) },
+            false => {
+                let user = self.login.number;
+                Manners { yields, table, user, ticket, ..self.announcing(Announces::Commands) }
+            }
         }
     }
 
@@ -349,8 +352,8 @@ impl Session {
     /// Refuses a selected table that the commands on data cannot work on.
     #[inline]
     pub(crate) fn check_has_keys(&self) -> Done {
-        let text = "WRONGTYPE the table is kind=bag or has fragments, which only Rust programs and \
-                    HTTP can use; SELECT another table";
+        let text = "WRONGTYPE the table has fragments, which only Rust programs and HTTP can \
+                    use; SELECT another table";
         if self.has_keys { Ok(()) } else { self.check_not_typed().and(Err(Failure::other(text))) }
     }
 

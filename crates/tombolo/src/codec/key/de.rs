@@ -1,11 +1,11 @@
 //! Decoding of keys. The bytes may come from another node, so nothing panics on invalid ones.
 
 use super::ser::{END, MORE, WIDE};
-use crate::codec::composite;
 use serde::Deserializer;
 use serde::de::value::Error;
 use serde::de::{self, DeserializeSeed, Error as _, IntoDeserializer, Visitor};
 use std::borrow::Cow;
+use tombolo_data::encoding::composite;
 
 pub(super) struct Reader<'b> {
     pub(super) rest: &'b [u8],

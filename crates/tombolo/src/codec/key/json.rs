@@ -3,12 +3,12 @@
 use super::de::Reader;
 use super::ser::Writer;
 use super::shape::{self, Scalar};
-use crate::codec::composite;
 use crate::codec::msgpack::MAX_DEPTH;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{from_str, to_string};
 use std::collections::BTreeMap;
+use tombolo_data::encoding::composite;
 
 /// Returns a key as JSON. `None` if the bytes are no key.
 pub(crate) fn show(key: &[u8]) -> Option<String> {

@@ -1,10 +1,10 @@
 //! Writing keys.
 
 use super::shape::{self, Scalar};
-use crate::codec::composite;
 use crate::codec::msgpack::unordered::is_unordered;
 use serde::de::value::Error;
 use serde::ser::{self, Error as _, Serialize, Serializer};
+use tombolo_data::encoding::composite;
 
 /// Precedes each item of a sequence or map, and the value of a `Some`.
 pub(super) const MORE: u8 = 1;

@@ -92,7 +92,7 @@ impl Machine {
         let outgoing = Ops::default();
         Machine {
             table,
-            keyspace: Keyspace::new(rules),
+            keyspace: Keyspace::new(rules).seeded(tombolo_platform::random()),
             peers: Peers {
                 table: id,
                 links: Vec::new(),
@@ -159,10 +159,10 @@ impl Machine {
         self.table.take_changed()
     }
 
-    /// Lists the table for the next upkeep of collections, if it has any.
+    /// Lists the table for the next upkeep of collections, if it has any, or leases of clients.
     #[inline]
     pub(in crate::shared) fn list_collections(&self) {
-        if !self.records.collections().is_empty() {
+        if !self.records.collections().is_empty() || self.table.has_leases() {
             self.collected.enter();
         }
     }

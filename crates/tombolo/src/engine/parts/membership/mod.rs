@@ -108,6 +108,11 @@ impl Membership {
         }
     }
 
+    /// Returns true if the last profile of this node or of another member has a function.
+    pub(crate) fn has_function(&self, name: &str) -> bool {
+        self.profiles.lock().values().any(|it| it.functions.contains(&Profile::number_of(name)))
+    }
+
     pub(in crate::engine) fn set_profile(&self, name: &str, profile: Option<Profile>) {
         let mut profiles = self.profiles.lock();
         profiles.remove(name);

@@ -54,7 +54,8 @@ fn decide(
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
     let judge = table.judge();
-    if judge.is_stuck(&resolvable.key) || resolvable.agree() && judge.lacks_function() {
+    let is_early = judge.awaits_function() || resolvable.agree() && judge.lacks_function();
+    if is_early || judge.is_stuck(&resolvable.key) {
         return false;
     }
     // Equal values are not a conflict, whatever the policy.

@@ -6,6 +6,7 @@ pub(in crate::engine) mod memory;
 pub(crate) mod registry;
 pub(in crate::engine) mod upkeep;
 
+use crate::callback::resolve::Functions;
 use crate::clock::steady_moment;
 use crate::memory::Memory;
 use crate::shared::eviction::Caches;
@@ -21,6 +22,7 @@ use tombolo_status::SyncStatus;
 
 /// Every table of the node, one for each fragment, and the work that waits for them.
 pub(crate) struct Tables {
+    pub(crate) functions: Arc<Functions>,
     registry: Arc<Registry>,
     /// Work lists of the tables that need attention.
     lists: Lists,
@@ -44,6 +46,7 @@ impl Tables {
     pub(in crate::engine) fn new(registry: Arc<Registry>, common: &Common) -> Tables {
         Tables {
             registry,
+            functions: Arc::clone(&common.functions),
             lists: common.lists.clone(),
             memory: Arc::clone(&common.memory),
             caches: Arc::clone(&common.caches),

@@ -19,23 +19,23 @@ const ZERO: u8 = 0xFF;
 const END: u8 = 0x00;
 
 /// Number of bytes that end a key.
-pub(crate) const END_LEN: usize = 2;
+pub const END_LEN: usize = 2;
 
 /// Appends the composite of `key` and `identity` to `out`.
-pub(crate) fn encode(out: &mut Vec<u8>, key: &[u8], identity: &[u8]) {
+pub fn encode(out: &mut Vec<u8>, key: &[u8], identity: &[u8]) {
     prefix(out, key);
     out.extend_from_slice(identity);
 }
 
 /// Appends the common prefix of all composites of `key`. Composites of other keys do not have it.
-pub(crate) fn prefix(out: &mut Vec<u8>, key: &[u8]) {
+pub fn prefix(out: &mut Vec<u8>, key: &[u8]) {
     begin(out, key);
     out.extend_from_slice(&[ESCAPE, END]);
 }
 
 /// Appends the common prefix of the composites of all keys that begin with `key`. Composites of
 /// other keys do not have it.
-pub(crate) fn begin(out: &mut Vec<u8>, key: &[u8]) {
+pub fn begin(out: &mut Vec<u8>, key: &[u8]) {
     let mut parts = key.split(|byte| *byte == ESCAPE);
     out.extend_from_slice(parts.next().unwrap_or_default());
     for part in parts {
@@ -45,7 +45,7 @@ pub(crate) fn begin(out: &mut Vec<u8>, key: &[u8]) {
 }
 
 /// Returns the upper bound of the range of all byte strings that begin with `prefix`.
-pub(crate) fn upper(prefix: &[u8]) -> Bound<Vec<u8>> {
+pub fn upper(prefix: &[u8]) -> Bound<Vec<u8>> {
     // The bound is the prefix with its last byte incremented. FF cannot be incremented, so trailing
     // FFs are dropped first.
     match prefix.iter().rposition(|byte| *byte != u8::MAX) {
@@ -60,7 +60,7 @@ pub(crate) fn upper(prefix: &[u8]) -> Bound<Vec<u8>> {
 
 /// Splits a composite into key and identity. `None` if [`encode`] never writes such bytes. The key
 /// is borrowed unless it has a zero byte.
-pub(crate) fn decode(composite: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
+pub fn decode(composite: &[u8]) -> Option<(Cow<'_, [u8]>, &[u8])> {
     let (part, mut after, mut rest) = split(composite)?;
     let mut key = Cow::Borrowed(part);
     while after == ZERO {

@@ -1,5 +1,7 @@
 //! The writes that a transaction has gathered, and its collections as these writes leave them.
 
+mod copies;
+
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::records::{Collection, ORDERED};
 use crate::slots::{Reusable, Slots};
@@ -25,8 +27,9 @@ pub(crate) struct Write {
     /// Number of the attempt that made this write.
     attempt: usize,
     /// For a removal: the value that an earlier attempt had put. It is written all the same, so
-    /// that WATCH and notifications on every node see that the key came and went.
-    passing: Option<Box<Write>>,
+    /// that WATCH and notifications on every node see that the key came and went. For a put in a
+    /// bag: the [copies](Writes::copies) before it.
+    passing: Vec<Write>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -87,7 +90,7 @@ impl Write {
         // Deletes are free, so that a full node can always be emptied.
         let own =
             if self.kind == Kind::Delete { 0 } else { OVERHEAD + record.len() + self.value.len() };
-        own + self.passing.as_ref().map_or(0, |put| OVERHEAD + record.len() + put.value.len())
+        own + self.passing.iter().map(|it| it.size(record)).sum::<usize>()
     }
 
     /// This write, after its passing value if that was put in the attempt `since` or later.
@@ -97,8 +100,8 @@ impl Write {
         record: &'w [u8],
         since: usize,
     ) -> impl Iterator<Item = (&'w [u8], &'w Write)> + Clone {
-        let passing = self.passing.as_deref().filter(|put| put.attempt >= since);
-        passing.into_iter().chain([self]).map(move |write| (record, write))
+        let passing = self.passing.iter().filter(move |put| put.attempt >= since);
+        passing.chain([self]).map(move |write| (record, write))
     }
 }
 
@@ -226,18 +229,18 @@ impl Writes {
         let mut all = self.iter();
         let mut held = None;
         std::iter::from_fn(move || {
-            held.take().or_else(|| {
-                let (record, write) = all.next()?;
-                held = write.passing.is_some().then_some((record, write));
-                Some((record, write.passing.as_deref().unwrap_or(write)))
-            })
+            let first = || all.next().map(|(record, write)| (record, write, 0));
+            let (record, write, at) = held.take().or_else(first)?;
+            let passing = write.passing.get(at);
+            held = passing.map(|_| (record, write, at + 1));
+            Some((record, passing.unwrap_or(write)))
         })
     }
 
     /// Number of the [`Writes::steps`].
     #[inline]
     pub(crate) fn count(&self) -> usize {
-        self.records.iter().map(|(_, write)| 1 + usize::from(write.passing.is_some())).sum()
+        self.records.iter().map(|(_, write)| 1 + write.passing.len()).sum()
     }
 
     /// The steps of the present attempt, in the order in which they were made.
@@ -332,10 +335,10 @@ impl Writes {
         let arrives =
             |kind, value: &[u8]| kind != Kind::Delete && Subject::arrival(record, value).is_some();
         if known.is_some() && arrives(kind, value) {
-            write.passing = None;
+            write.passing.clear();
         } else if is_earlier && arrives(write.kind, &write.value) {
             let value = std::mem::take(&mut write.value);
-            write.passing = Some(Box::new(Write { value, passing: None, ..*write }));
+            write.passing = vec![Write { value, passing: Vec::new(), ..*write }];
         }
         // A value that this transaction has put has no original yet. It stays new, and keeps its
         // place.

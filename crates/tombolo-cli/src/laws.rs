@@ -1,0 +1,102 @@
+//! `tombolo try-function`: tries a conflict function for the laws that merges rely on.
+//!
+//! Three islands merge in any order, and a value may meet its own outcome again.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use clap::Args;
+use tombolo_platform::disk;
+use tombolo_redis::lua::{Library, decide};
+
+use crate::exit::{Exit, status_of};
+use crate::misuse::Misuse;
+use crate::terminal::print_line;
+
+/// Arguments of `tombolo try-function`.
+#[derive(Args, Debug)]
+pub struct LawsArgs {
+    /// The file with the library, as FUNCTION LOAD takes it.
+    pub file: PathBuf,
+    /// The name of the function.
+    pub function: String,
+    /// Values that a key could have, 2 to 20. All their pairs and triples are tried.
+    #[arg(required = true, num_args = 2..=20)]
+    pub values: Vec<String>,
+    /// The key that the function is called with.
+    #[arg(long, default_value = "key")]
+    pub key: String,
+}
+
+/// A value, or `None` for a deleted key, with the expression that has made it.
+#[derive(Clone)]
+struct Term {
+    value: Option<Vec<u8>>,
+    text: String,
+}
+
+type Merge<'m> = &'m dyn Fn(&[&Term]) -> Result<Term, String>;
+
+/// Runs `tombolo try-function`.
+pub fn run(args: &LawsArgs) -> Exit {
+    let LawsArgs { file, function, values, key } = args;
+    let source = disk::read_to_string(file).with_context(|| format!("{}", file.display()))?;
+    let library = Library::load(source.as_bytes(), None).map_err(Misuse)?;
+    if !library.functions.iter().any(|it| it.name.eq_ignore_ascii_case(function)) {
+        return Err(Misuse(format!("the library has no function {function:?}")).into());
+    }
+    let merge = |terms: &[&Term]| {
+        let texts: Vec<_> = terms.iter().map(|term| term.text.as_str()).collect();
+        let text = format!("{function}({})", texts.join(", "));
+        // As in a table, a delete leaves the other values, and equal values are no conflict.
+        let values: Vec<_> = terms.iter().filter_map(|term| term.value.as_deref()).collect();
+        let value = match values.iter().all(|value| *value == values[0]) {
+            true => Ok(values.first().map(|value| value.to_vec())),
+            false => decide(source.as_bytes(), function, key.as_bytes(), &values),
+        };
+        value.map_err(|cause| format!("{text} {cause}")).map(|value| Term { value, text })
+    };
+    let terms: Vec<_> =
+        values.iter().map(|it| Term { value: Some(it.clone().into()), text: it.clone() }).collect();
+    let mut holds = true;
+    for (law, broken) in broken_laws(&terms, &merge) {
+        holds &= broken.is_none();
+        print_line(format!("{law}: {}", broken.as_deref().unwrap_or("holds for these values")));
+    }
+    Ok(status_of(holds))
+}
+
+/// Returns each law with the first example that breaks it.
+fn broken_laws(terms: &[Term], merge: Merge<'_>) -> [(&'static str, Option<String>); 3] {
+    let pairs = || terms.iter().flat_map(|a| terms.iter().map(move |b| (a, b)));
+    let pairs = || pairs().filter(|(a, b)| a.value != b.value);
+    let order = |(a, b)| same(&merge(&[a, b])?, &merge(&[b, a])?);
+    let repeats = |(a, b)| {
+        let both = merge(&[a, b])?;
+        same(&both, &merge(&[&both, a])?)?;
+        same(&both, &merge(&[b, &both])?)
+    };
+    let grouping = |((a, b), c)| {
+        let all = merge(&[a, b, c])?;
+        same(&all, &merge(&[&merge(&[a, b])?, c])?)?;
+        same(&all, &merge(&[a, &merge(&[b, c])?])?)
+    };
+    let triples = pairs().flat_map(|pair| terms.iter().map(move |c| (pair, c)));
+    [
+        ("order", pairs().try_for_each(order).err()),
+        ("grouping", triples.into_iter().try_for_each(grouping).err()),
+        ("repeats", pairs().try_for_each(repeats).err()),
+    ]
+}
+
+fn same(one: &Term, other: &Term) -> Result<(), String> {
+    let shown = |term: &Term| match &term.value {
+        Some(value) => format!("{} is {}", term.text, String::from_utf8_lossy(value)),
+        None => format!("{} deletes the key", term.text),
+    };
+    if one.value == other.value {
+        Ok(())
+    } else {
+        Err(format!("{}, but {}", shown(one), shown(other)))
+    }
+}

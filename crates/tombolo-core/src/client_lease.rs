@@ -1,0 +1,139 @@
+//! Leases of clients: owners of records that last as long as somebody renews them (rule 20).
+//!
+//! A lease is two records of its table. The *grant* is written once, and its delete ends the lease
+//! for good. The *term* is written at each renewal. Both belong to an owner that is never up, the
+//! lease's *keeper*, so that no reader sees them.
+
+use crate::clock::Dot;
+use crate::entry::EntryRef;
+use crate::id::Incarnation;
+use crate::time::Millis;
+use core::fmt;
+
+/// Number of the random bits of an id. The other bits of an owner tell it from a process.
+const BITS: u32 = 40;
+const OWNER: u64 = 0x1e_a5_e0;
+const KEEPER: u64 = 0x1e_a5_e1;
+
+/// The id of a client's lease. Its text is ten hexadecimal digits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LeaseId(u64);
+
+impl LeaseId {
+    /// The beginning of the keys of all grants and terms.
+    pub const RECORDS: [u8; 4] = [0xff, 0x54, 0xff, 0xfe];
+
+    /// Returns the id that a random number stands for.
+    pub fn new(random: u64) -> LeaseId {
+        LeaseId(random % (1 << BITS))
+    }
+
+    /// Parses the text of an id.
+    pub fn parse(text: &[u8]) -> Option<LeaseId> {
+        let is_right = text.len() == 10 && text.iter().all(u8::is_ascii_hexdigit);
+        let text = str::from_utf8(text).ok().filter(|_| is_right)?;
+        u64::from_str_radix(text, 16).ok().map(LeaseId)
+    }
+
+    /// Returns the lease that is this owner of records. `None` for a process or a keeper.
+    #[inline]
+    pub fn of_owner(owner: Incarnation) -> Option<LeaseId> {
+        (owner.0 >> BITS == OWNER).then(|| LeaseId::new(owner.0))
+    }
+
+    /// Returns the lease whose grant and term belong to this owner.
+    #[inline]
+    pub fn of_keeper(owner: Incarnation) -> Option<LeaseId> {
+        (owner.0 >> BITS == KEEPER).then(|| LeaseId::new(owner.0))
+    }
+
+    /// The owner of the records that were written with the lease.
+    pub fn owner(self) -> Incarnation {
+        Incarnation(OWNER << BITS | self.0)
+    }
+
+    /// The owner of the grant and the term.
+    pub fn keeper(self) -> Incarnation {
+        Incarnation(KEEPER << BITS | self.0)
+    }
+
+    /// The keys of the grant and of the term.
+    pub fn records(self) -> [[u8; 13]; 2] {
+        [b'g', b't'].map(|kind| {
+            let mut key = [kind; 13];
+            key[..4].copy_from_slice(&LeaseId::RECORDS);
+            key[4..12].copy_from_slice(&self.0.to_be_bytes());
+            key
+        })
+    }
+}
+
+impl fmt::Display for LeaseId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:010x}", self.0)
+    }
+}
+
+/// Passes all entries of a key to a function, hidden ones too.
+pub type Entries<'e> = &'e dyn Fn(&[u8], &mut dyn FnMut(EntryRef<'_>));
+
+/// A lease that has its grant.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClientLease {
+    /// Milliseconds that it lasts after each renewal.
+    pub span: u64,
+    /// A number for the user that has taken it.
+    pub user: u64,
+    /// The end of the latest term. Of concurrent renewals the longest counts.
+    pub until: Millis,
+    /// A write of that term from after its end. A node that has seen it renews the lease no more.
+    pub witness: Option<Dot>,
+}
+
+impl ClientLease {
+    /// Reads a lease from its records. `None` without a grant.
+    pub fn read(id: LeaseId, entries: Entries<'_>) -> Option<ClientLease> {
+        let [grant, term] = id.records();
+        let mut found = None;
+        entries(&grant, &mut |entry| {
+            if let ([span, user], []) = entry.value.unwrap_or_default().as_chunks() {
+                let [span, user] = [*span, *user].map(u64::from_be_bytes);
+                found = Some(ClientLease { span, user, until: Millis(0), witness: None });
+            }
+        });
+        let mut lease = found?;
+        entries(&term, &mut |entry| {
+            let Some(Ok(until)) = entry.value.map(<[u8; 8]>::try_from) else { return };
+            let until = Millis(u64::from_be_bytes(until));
+            let witness = (entry.stamp.millis() >= until).then_some(entry.dot);
+            if (until, witness) > (lease.until, lease.witness) {
+                lease = ClientLease { until, witness, ..lease };
+            }
+        });
+        Some(lease)
+    }
+
+    /// The value of the grant.
+    pub fn grant(&self) -> [[u8; 8]; 2] {
+        [self.span, self.user].map(u64::to_be_bytes)
+    }
+
+    /// The value of the term.
+    pub fn term(&self) -> [u8; 8] {
+        self.until.0.to_be_bytes()
+    }
+
+    /// Returns true if the lease shows its records at `now`, and can be renewed.
+    pub fn is_live(&self, now: Millis) -> bool {
+        now < self.until && self.witness.is_none()
+    }
+}
+
+/// The next write that a lease needs whose term is over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Lapse {
+    /// Write this term again, as a witness.
+    Witness(ClientLease),
+    /// Delete the grant and the term: no member can renew the lease any more.
+    End,
+}

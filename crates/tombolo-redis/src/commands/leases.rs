@@ -1,0 +1,88 @@
+//! TOMBOLO LEASE and TOMBOLO WITH: records that end with their client.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tombolo_core::LeaseId;
+use tombolo_data::{Transaction, TransactionError};
+
+use super::{set, string};
+use crate::{
+    protocol::{Args, Failure, Reply, parse_i64, quoted},
+    spec::{Category, Done, FAST, NONE, Route, Run, Spec, WITH_WORDS, WRITE, row},
+};
+
+/// The shortest and the longest term of a lease, in milliseconds.
+const TERMS: [i64; 2] = [100, 365 * 86_400_000];
+
+/// The commands that can write with a lease.
+const INNER: &str = "set setex psetex setnx getset mset msetnx append incr incrby decr decrby sadd";
+
+/// The rows of these commands. The server lists them behind its command TOMBOLO.
+#[rustfmt::skip]
+pub const LEASE_ROWS: [Spec; 2] = [
+    row("tombolo|lease", 4, WRITE | FAST, NONE, "GRANT milliseconds|RENEW id|REVOKE id|TTL id",
+        "Takes, renews or ends a lease in the selected table.", Run::OfUser(lease))
+        .listed_in(&[Category::Write]),
+    row("tombolo|with", -5, WRITE, NONE, "id command key [arg ...]",
+        "Writes strings or members that end with a lease.", Run::OfUser(with))
+        .keys_found_by(keys).in_pairs().routed_by(route).wraps().listed_in(&[Category::Write]),
+];
+
+fn lease(at: &mut Transaction<'_>, user: u64, args: Args<'_>, reply: &mut Reply) -> Done {
+    let id = || parse_id(args.at(3));
+    let millis = |span: Duration| span.as_millis() as u64;
+    match args.at(2).to_ascii_lowercase().as_slice() {
+        b"grant" => reply.text(&at.grant_lease(user, parse_term(args.at(3))?)?.to_string()),
+        b"renew" => reply.unsigned(millis(at.renew_lease(user, id()?)?)),
+        b"ttl" => match at.lease_left(user, id()?) {
+            // As PTTL of a missing key.
+            Err(TransactionError::NoLease) => reply.integer(-2),
+            left => reply.unsigned(millis(left?)),
+        },
+        b"revoke" => reply.integer(at.revoke_lease(user, id()?)?.into()),
+        _ => return Err(Failure::option(args.at(2), "GRANT, RENEW, REVOKE or TTL")),
+    }
+    Ok(())
+}
+
+fn parse_term(word: &[u8]) -> Result<Duration, Failure> {
+    let [least, most] = TERMS;
+    let millis = parse_i64(word).filter(|millis| (least..=most).contains(millis));
+    let refusal = || Failure::Other(format!("ERR a lease lasts {least} to {most} milliseconds"));
+    Ok(Duration::from_millis(millis.ok_or_else(refusal)?.cast_unsigned()))
+}
+
+fn parse_id(word: &[u8]) -> Result<LeaseId, Failure> {
+    LeaseId::parse(word).ok_or_else(|| {
+        let word = quoted(word, 64);
+        Failure::Other(format!("ERR '{word}' is not an id that TOMBOLO LEASE GRANT has returned"))
+    })
+}
+
+/// Returns the row and the words of the command inside TOMBOLO WITH.
+fn inner(args: Args<'_>) -> Result<(&'static Spec, Args<'_>), Failure> {
+    let args = args.inner(WITH_WORDS);
+    let name = INNER.split(' ').find(|name| args.at(0).eq_ignore_ascii_case(name.as_bytes()));
+    let spec = string::ROWS.iter().chain(set::ROWS).find(|spec| Some(spec.name) == name);
+    let refusal =
+        || format!("ERR only these commands write with a lease: {}", INNER.to_uppercase());
+    let spec = spec.ok_or_else(|| Failure::Other(refusal()))?;
+    if spec.takes(args.len()) { Ok((spec, args)) } else { Err(Failure::Arity(spec.name)) }
+}
+
+fn keys(args: Args<'_>) -> Range<usize> {
+    let last = inner(args).ok().and_then(|(spec, args)| spec.key_positions(args).last());
+    last.map_or(0..0, |last| WITH_WORDS + 1..WITH_WORDS + last + 1)
+}
+
+fn route(args: Args<'_>) -> Route {
+    inner(args).map_or(Route::Write, |(spec, args)| spec.route(args))
+}
+
+fn with(at: &mut Transaction<'_>, user: u64, args: Args<'_>, reply: &mut Reply) -> Done {
+    let id = parse_id(args.at(2))?;
+    let (spec, args) = inner(args)?;
+    let Run::Data(run) = spec.run else { unreachable!("{} neither waits nor runs Lua", spec.name) };
+    at.with_lease(user, id, |at| run(at, args, reply))
+}

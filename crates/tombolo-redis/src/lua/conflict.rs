@@ -1,0 +1,128 @@
+//! Conflict functions: functions of a library that decide the concurrent values of a key.
+//!
+//! Every node runs them for itself, so they must give the same result everywhere. They run in an
+//! environment without data, clocks and addresses (`pure.lua`), with fresh variables for each call.
+//! Their budget is counted, not timed: a slow node must not decide otherwise.
+
+use mlua::Value;
+
+use super::compiler::Text;
+use super::engine::{Purpose, with_engine};
+use super::errors::failure_text;
+use super::limit::Limits;
+
+/// Units of work of a call, and for each byte of its input. A unit is about one instruction.
+const WORK: [u64; 2] = [1_000_000, 200];
+
+/// Bytes that a call may allocate, and for each byte of its input. No garbage is collected
+/// meanwhile.
+const MEMORY: [usize; 2] = [32 << 20, 32];
+
+/// Most bytes of a key and its values.
+const LARGEST: usize = 4 << 20;
+
+/// Most characters of a function's error that are passed on.
+const SHOWN: usize = 500;
+
+/// Calls the `function` of a library with a key and its concurrent values, the newest last. Returns
+/// the value that replaces them, or `None` if the key is to be deleted.
+///
+/// The function gets the arguments that FCALL would give it. It is called twice.
+///
+/// # Errors
+///
+/// The reason why it has not decided, as a predicate such as "has failed: …".
+pub fn decide(
+    library: &[u8],
+    function: &str,
+    key: &[u8],
+    values: &[&[u8]],
+) -> Result<Option<Vec<u8>>, String> {
+    let input = key.len() + values.iter().map(|value| value.len()).sum::<usize>();
+    if input > LARGEST {
+        return Err(format!("is not asked about {input} bytes; it gets at most {LARGEST}"));
+    }
+    let text = Text { source: library, text_of: None, is_library: true };
+    let budget = (WORK[0] + WORK[1] * input as u64, MEMORY[0] + MEMORY[1] * input);
+    let call = || {
+        let limits = Limits::for_conflict();
+        let called = with_engine(Purpose::Conflicts, &limits, library.len(), |engine| {
+            let (succeeded, result) = engine.run_pure(text, function, key, values, budget)?;
+            Ok(if succeeded { outcome(&result) } else { Err(failed(&failure_text(&result).0)) })
+        });
+        called.map_err(|text| failed(&text))?
+    };
+    let first = call()?;
+    if call()? == first { Ok(first) } else { Err("has given two different results".to_owned()) }
+}
+
+fn failed(text: &str) -> String {
+    format!(
+        "has failed: {}",
+        text.trim_start_matches("ERR ").chars().take(SHOWN).collect::<String>()
+    )
+}
+
+fn outcome(result: &Value) -> Result<Option<Vec<u8>>, String> {
+    let field = |name| result.as_table()?.raw_get::<Option<String>>(name).ok()?;
+    match (result, field("err")) {
+        (Value::String(value), _) => Ok(Some(value.as_bytes().to_vec())),
+        (_, Some(error)) => Err(failed(&error)),
+        _ if field("ok").as_deref() == Some("DELETE") => Ok(None),
+        _ => Err(format!(
+            "has returned {}; it must return a string, or redis.status_reply('DELETE')",
+            result.type_name()
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    fn decided(body: &str) -> Result<Option<String>, String> {
+        let library = format!(
+            "#!lua name=l\nlocal calls = 0\n\
+             redis.register_function('f', function(keys, values) {body} end)"
+        );
+        let value = super::decide(library.as_bytes(), "f", b"k", &[b"old", b"new"])?;
+        Ok(value.map(|it| String::from_utf8(it).unwrap()))
+    }
+
+    #[test]
+    fn results_depend_on_nothing_but_the_arguments() {
+        let cases = [
+            ("return keys[1] .. table.concat(values)", "koldnew"),
+            ("calls = calls + 1 return tostring(calls)", "1"),
+            ("return tostring({}) .. tostring(tostring)", "tablefunction"),
+            (
+                "return cjson.encode({z = 1, a = {y = 1, b = 2}, m = 3})",
+                r#"{"a":{"b":2,"y":1},"m":3,"z":1}"#,
+            ),
+            ("local s = '' for k in pairs({z = 1, a = 1, 7}) do s = s .. k end return s", "1az"),
+            ("local t = {z = 1, a = 1, m = 1} return next(t) .. next(t, 'a')", "am"),
+        ];
+        for (body, value) in cases {
+            assert_eq!(decided(body), Ok(Some(value.to_owned())), "{body}");
+        }
+        assert_eq!(decided("return redis.status_reply('DELETE')"), Ok(None));
+    }
+
+    #[test]
+    fn a_function_that_breaks_a_rule_says_which() {
+        let cases = [
+            ("", "has returned nil"),
+            ("return redis.error_reply('NO way')", "has failed: NO way"),
+            ("return redis.call('get', 'k')", "cannot use redis.call"),
+            ("return tostring(math.random())", "cannot use math.random"),
+            ("return tostring(os.clock())", "cannot use os.clock"),
+            ("for _ in pairs({[{}] = 1}) do end", "whose keys are of the type table"),
+            ("while true do pcall(function() while true do end end) end", "used up its budget"),
+            ("local s = 'x' while true do s = s .. s end", "memory"),
+            ("return ('a'):rep(1e4):find(('a-'):rep(30) .. 'b')", "used up its budget"),
+        ];
+        for (body, part) in cases {
+            let cause = decided(body).unwrap_err();
+            assert!(cause.contains(part), "{body}: {cause}");
+            assert_eq!(decided("return 'next'"), Ok(Some("next".to_owned())), "after {body}");
+        }
+    }
+}

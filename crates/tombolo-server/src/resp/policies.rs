@@ -1,0 +1,125 @@
+//! The functions of policies: those in Lua, and the check that some node has the others.
+//!
+//! Each island can replace a library. So a policy names its function together with the digest of
+//! the library's text, and a table of its own keeps each such text for good.
+
+use std::collections::HashMap;
+use std::sync::{Mutex, Weak};
+
+use tombolo::raw::Value;
+use tombolo::{Ack, Node, Policy};
+use tombolo_data::Interpreter;
+use tombolo_redis::lua::{decide, sha1_of};
+
+use super::libraries::Libraries;
+use super::own_tables::{own_table, save};
+use crate::declare::PATIENCE;
+use crate::lock::lock;
+use crate::operate::OperationError;
+use crate::rights::Rights;
+
+/// Table of the texts of the libraries that policies have named, by their digests.
+pub(super) const TEXTS: &str = "tombolo:policies";
+
+/// Number of the hexadecimal digits of a digest.
+const DIGITS: usize = 20;
+
+/// Bytes of the decisions that a node remembers, and those of each beside its value.
+const REMEMBERED: usize = 16 << 20;
+const OVERHEAD: usize = 160;
+
+type Decision = Result<Option<Vec<u8>>, String>;
+
+/// The runner of conflict functions on a node.
+pub(super) struct Lua {
+    node: Weak<Node>,
+    /// The latest decisions by the hashes of their questions, and their size. Every read of a key
+    /// asks, until its outcome is written.
+    decided: Mutex<(HashMap<String, Decision>, usize)>,
+}
+
+impl Lua {
+    pub(super) fn new(node: Weak<Node>) -> Lua {
+        Lua { node, decided: Mutex::default() }
+    }
+}
+
+/// Returns the name of the function `NAME@DIGEST`, and the text of its library.
+fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
+    let (name, digest) = function.split_once('@')?;
+    Some((name, node.raw_table(TEXTS)?.get(digest.as_bytes())?))
+}
+
+impl Interpreter for Lua {
+    fn has(&self, function: &str) -> bool {
+        self.node.upgrade().is_some_and(|node| find(&node, function).is_some())
+    }
+
+    fn decide(&self, function: &str, key: &[u8], values: &[&[u8]]) -> Decision {
+        let words = [function.as_bytes(), key].into_iter().chain(values.iter().copied());
+        let question = sha1_of(words.map(sha1_of).collect::<String>().as_bytes());
+        if let Some(known) = lock(&self.decided).0.get(&question) {
+            return known.clone();
+        }
+        let found = self.node.upgrade().and_then(|node| find(&node, function));
+        let (name, library) = found.ok_or("has not reached this node")?;
+        let decision = decide(&library, name, key, values);
+        let (decided, bytes) = &mut *lock(&self.decided);
+        if *bytes > REMEMBERED {
+            decided.clear();
+            *bytes = 0;
+        }
+        *bytes +=
+            OVERHEAD + decision.as_ref().map_or_else(String::len, |it| it.iter().flatten().count());
+        decided.insert(question, decision.clone());
+        decision
+    }
+}
+
+/// Returns true if a user may give a table a policy. A function in Lua reads and replaces every
+/// value in conflict, and runs for no user.
+pub(crate) fn may_choose(rights: Rights<'_>, table: &str, policy: &Policy) -> bool {
+    let load = rights.commands.named(b"function|load");
+    !matches!(policy, Policy::Lua(_))
+        || rights.has_all_keys(table)
+            && load.is_some_and(|it| rights.permit(it, None, None).is_ok())
+}
+
+/// The refusal of a user that may not.
+pub(crate) const NEEDED: &str = "a policy in Lua needs the rights to FUNCTION LOAD, and to \
+    read and write all keys of its table";
+
+/// Refuses a policy for `table` that no node can carry out. A function in Lua gets the digest of
+/// the library that has it now, whose text all linked nodes have afterwards.
+pub(crate) async fn prepare(
+    node: &Node,
+    table: &str,
+    policy: &mut Policy,
+) -> Result<(), OperationError> {
+    if node.raw_table(table).is_some_and(|it| it.declaration().policy == *policy) {
+        return Ok(());
+    }
+    if let Some(name) = node.admin().missing_function(policy) {
+        return Err(OperationError::Bad(format!(
+            "no node can carry out policy={policy}: no Rust program in the cluster has registered \
+             {name:?}. Start one first, or load a function in Lua and declare lua(NAME)"
+        )));
+    }
+    let Policy::Lua(function) = policy else { return Ok(()) };
+    if find(node, function).is_some() {
+        return Ok(());
+    }
+    let Some((loaded, _)) = Libraries::new(node.clone()).with_function(function.as_bytes()) else {
+        let text = format!("there is no function {function:?}; load its library by FUNCTION LOAD");
+        return Err(OperationError::Bad(text));
+    };
+    let digest = &loaded.sha1[..DIGITS];
+    let refusal = |failure| OperationError::Conflict(format!("the text was not kept: {failure}"));
+    let texts = own_table(node, TEXTS).await.map_err(refusal)?;
+    let receipt = texts.insert(digest.as_bytes(), &loaded.source, None)?;
+    let acked = texts.acknowledged(receipt, Ack::All, PATIENCE).await;
+    acked.map_err(|error| OperationError::of_request(error.into(), PATIENCE))?;
+    save(node, TEXTS).await.map_err(refusal)?;
+    *function = format!("{function}@{digest}");
+    Ok(())
+}

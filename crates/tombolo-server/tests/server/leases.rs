@@ -1,0 +1,291 @@
+//! Leases of clients, and bags as tables of sets.
+
+use crate::conflicts::declared;
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{Client, Server, cut, heal, server, until, whole};
+use serde_json::{Value, json};
+use std::time::Duration;
+use tombolo_platform::task::sleep;
+use tombolo_world::{apply, simulated};
+
+const HIDES: &str = "owner_down hide";
+const ROOMS: &str = "kind bag owner_down hide";
+
+fn grant(client: &mut Client, millis: u64) -> String {
+    let id = client.call(&format!("tombolo lease grant {millis}"));
+    id.as_str().unwrap_or_else(|| panic!("{id}")).to_owned()
+}
+
+/// Number of the records of the table `t`, with the hidden ones.
+fn stored(server: &Server) -> usize {
+    server.node.status().tables.into_iter().find(|table| table.name == "t").unwrap().records
+}
+
+#[track_caller]
+fn shows(client: &mut Client, line: &str, expected: Value) {
+    until(&format!("{line} is {expected}"), || client.call(line) == expected);
+}
+
+/// Renews a lease for some seconds.
+fn renew(client: &mut Client, id: &str, seconds: u64) {
+    for _ in 0..seconds * 4 {
+        assert!(client.call(&format!("tombolo lease renew {id}")).is_i64());
+        sleep(Duration::from_millis(250));
+    }
+}
+
+#[apply(simulated)]
+fn records_last_as_long_as_their_lease_and_leave_nothing() {
+    for consistency in ["eventual", "ordered"] {
+        let (servers, [mut one, mut two]) = declared(&format!("{HIDES} consistency {consistency}"));
+        let id = grant(&mut two, 1_000);
+        two.ask(&format!("tombolo with {id} mset a 1 b 2 c 3"), "+OK|");
+        two.ask(&format!("tombolo with {id} incrby a 4"), ":5|");
+        two.ask("set c mine", "+OK|");
+        shows(&mut one, "mget a b c", json!(["5", "2", "mine"]));
+        renew(&mut one, &id, 3);
+        two.ask("dbsize", ":3|");
+        assert_eq!(two.call("keys *").as_array().unwrap().len(), 3);
+        sleep(Duration::from_millis(1_200));
+        for client in [&mut one, &mut two] {
+            assert_eq!(client.call("mget a b c"), json!([null, null, "mine"]));
+            client.ask("dbsize", ":1|");
+            client.ask(&format!("tombolo lease ttl {id}"), ":-2|");
+            client.refused(&format!("tombolo lease renew {id}"), &["NOLEASE", "take a new one"]);
+            client.refused(&format!("tombolo with {id} set a 1"), &["NOLEASE"]);
+        }
+        until("only c is stored", || servers.iter().all(|it| stored(it) == 1));
+    }
+}
+
+#[apply(simulated)]
+fn the_far_side_hides_the_records_and_tells_its_clients() {
+    let (servers, [mut near, mut far]) = declared(&format!("{HIDES} index 4"));
+    let id = grant(&mut near, 1_000);
+    near.ask(&format!("tombolo with {id} set ada here"), "+OK|");
+    near.ask("config set notify-keyspace-events KA", "+OK|");
+    renew(&mut near, &id, 2);
+    let mut subscriber = servers[1].connect();
+    subscriber.call("psubscribe __keyspace@*");
+    far.ask("client tracking on", "+OK|");
+    far.ask("get ada", "$4|here|");
+    cut(&servers);
+    renew(&mut near, &id, 8);
+    assert_eq!(subscriber.reply()[3], "expired");
+    assert_eq!(far.reply(), json!(["invalidate", ["ada"]]));
+    far.ask("get ada", "_|");
+    heal(&servers);
+    renew(&mut near, &id, 8);
+    assert_eq!(far.reply(), json!(["invalidate", ["ada"]]));
+    far.ask("get ada", "$4|here|");
+    renew(&mut far, &id, 1);
+}
+
+#[apply(simulated)]
+fn many_records_are_counted_once_while_an_ended_lease_cannot_be_removed() {
+    let (servers, [mut client, _]) = declared(HIDES);
+    cut(&servers);
+    let pairs: Vec<_> = (0..5_000).map(|key| format!("{key} v")).collect();
+    for _ in 0..2 {
+        let id = grant(&mut client, 5_000);
+        client.ask(&format!("tombolo with {id} mset {}", pairs.join(" ")), "+OK|");
+        client.ask("dbsize", ":5000|");
+        sleep(Duration::from_secs(6));
+        client.ask("dbsize", ":0|");
+    }
+    heal(&servers);
+    until("nothing is stored", || servers.iter().all(|it| stored(it) == 0));
+}
+
+#[apply(simulated)]
+fn a_revocation_wins_over_renewals_and_writes_beyond_a_split() {
+    let (servers, [mut one, mut two]) = declared(HIDES);
+    let id = grant(&mut one, 600_000);
+    one.ask(&format!("tombolo with {id} set a 1"), "+OK|");
+    shows(&mut two, "get a", json!("1"));
+    cut(&servers);
+    one.ask(&format!("tombolo lease revoke {id}"), ":1|");
+    one.ask("exists a", ":0|");
+    one.ask(&format!("tombolo lease revoke {id}"), ":0|");
+    renew(&mut two, &id, 1);
+    two.ask(&format!("tombolo with {id} set b 1"), "+OK|");
+    heal(&servers);
+    whole(&servers);
+    for client in [&mut one, &mut two] {
+        shows(client, "exists a b", json!(0));
+        client.refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
+    }
+    until("nothing is stored", || servers.iter().all(|it| stored(it) == 0));
+}
+
+#[apply(simulated)]
+fn a_lease_outlasts_the_node_that_gave_it_and_a_restart_of_all() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    fleet["n1"].connect().ask(&format!("tombolo create t {HIDES} index 4"), "+OK|");
+    let mut client = fleet.database("n1", 4);
+    let [long, short] = [600_000, 20_000].map(|millis| grant(&mut client, millis));
+    client.ask(&format!("tombolo with {long} set long 1"), "+OK|");
+    client.ask(&format!("tombolo with {short} set short 1"), "+OK|");
+    shows(&mut fleet.database("n2", 4), "exists long short", json!(2));
+    fleet.stop("n1");
+    let mut client = fleet.database("n2", 4);
+    renew(&mut client, &short, 25);
+    client.ask("exists long short", ":2|");
+    fleet.stop("n2 n3");
+    sleep(Duration::from_secs(21));
+    fleet.start("n1 n2 n3");
+    fleet.until_whole();
+    assert_eq!(insist(&mut fleet.database("n1", 4), "mget long short"), json!(["1", null]));
+}
+
+#[apply(simulated)]
+fn a_lease_belongs_to_its_user_and_gives_no_rights() {
+    let (server, mut admin) = server();
+    admin.refused("tombolo lease grant 1000", &["owner_down=hide"]);
+    admin.ask(&format!("tombolo create t {HIDES}"), "+OK|");
+    admin.ask("acl setuser ada on >pw ~ada:* +@all -append", "+OK|");
+    let mut ada = server.connect_as("ada", "pw");
+    for client in [&mut admin, &mut ada] {
+        client.ask("select t", "+OK|");
+    }
+    let [theirs, own] = [&mut admin, &mut ada].map(|client| grant(client, 60_000));
+    ada.ask(&format!("tombolo with {own} set ada:1 v"), "+OK|");
+    ada.ask(&format!("tombolo lease revoke {theirs}"), ":0|");
+    let cases = [
+        (format!("tombolo lease renew {theirs}"), "NOLEASE"),
+        (format!("tombolo with {theirs} set ada:1 v"), "NOLEASE"),
+        (format!("tombolo with {own} set bob:1 v"), "NOPERM"),
+        (format!("tombolo with {own} mset ada:2 v bob:1 v"), "NOPERM"),
+        (format!("tombolo with {own} append ada:1 v"), "NOPERM"),
+        (format!("tombolo with {own} lpush ada:1 v"), "only these commands"),
+        (format!("tombolo with {own} set ada:1"), "wrong number"),
+        ("tombolo with x set ada:1 v".to_owned(), "'x' is not an id"),
+        ("tombolo lease grant 0".to_owned(), "100 to"),
+        ("tombolo lease keep 1".to_owned(), "GRANT, RENEW"),
+    ];
+    for (line, part) in cases {
+        ada.refused(&line, &[part]);
+    }
+    admin.ask("flushdb", "+OK|");
+    renew(&mut ada, &own, 1);
+}
+
+#[apply(simulated)]
+fn a_member_stays_while_one_of_its_leases_lives() {
+    let (_servers, [mut one, mut two]) = declared(ROOMS);
+    let [first, second] = [&mut one, &mut two].map(|client| grant(client, 60_000));
+    one.ask(&format!("tombolo with {first} sadd room ada bob"), ":2|");
+    shows(&mut two, "scard room", json!(2));
+    two.ask(&format!("tombolo with {second} sadd room bob eve"), ":1|");
+    two.ask(&format!("tombolo lease revoke {second}"), ":1|");
+    assert_eq!(two.call("smembers room"), json!(["ada", "bob"]));
+    two.ask(&format!("tombolo lease revoke {first}"), ":1|");
+    two.ask("exists room", ":0|");
+    shows(&mut one, "dbsize", json!(0));
+}
+
+#[apply(simulated)]
+fn each_lease_has_its_copy_of_a_member_in_a_transaction_too() {
+    let (_servers, [mut client, mut other]) = declared(ROOMS);
+    let cases = [
+        ("A;B;expire k 100", 1),
+        ("multi;A;B;exec", 1),
+        ("A;multi;B;expire k 100;exec", 1),
+        ("multi;A;expire k 100;B;sadd k x;srem k x;exec", 1),
+        ("A;multi;del k;B;exec", 0),
+        ("A;multi;del k;B;expire k 100;exec", 0),
+        ("multi;A;srem k m;B;exec", 0),
+    ];
+    for (lines, left) in cases {
+        let [first, second] = [(); 2].map(|()| grant(&mut client, 600_000));
+        for line in lines.split(';') {
+            let id = [("A", &first), ("B", &second)].into_iter().find(|it| it.0 == line);
+            let add = id.map(|(_, id)| format!("tombolo with {id} sadd k m"));
+            assert!(client.call(add.as_deref().unwrap_or(line)).get("error").is_none());
+        }
+        client.ask(&format!("tombolo lease revoke {second}"), ":1|");
+        assert_eq!([client.call("scard k"), other.call("scard k")], [left; 2], "{lines}");
+        assert_eq!(client.call("ttl k").as_i64() > Some(0), left == 1 && lines.contains("expire"));
+        client.ask(&format!("tombolo lease revoke {first}"), ":1|");
+    }
+}
+
+#[apply(simulated)]
+fn a_change_of_a_bag_invalidates_caches_and_breaks_a_watch() {
+    let (_servers, [mut writer, mut reader]) = declared(ROOMS);
+    let id = grant(&mut writer, 600_000);
+    reader.ask("client tracking on", "+OK|");
+    let add = format!("tombolo with {id} sadd k m");
+    for line in [&add, "expire k 100", &format!("tombolo lease revoke {id}")] {
+        reader.call("smembers k");
+        reader.ask("watch k", "+OK|");
+        writer.ask(line, ":1|");
+        assert_eq!(reader.reply(), json!(["invalidate", ["k"]]), "{line}");
+        reader.ask("multi", "+OK|");
+        assert_eq!(reader.call("exec"), Value::Null, "{line}");
+    }
+}
+
+#[apply(simulated)]
+fn a_lease_is_bound_to_its_table() {
+    let (_server, mut client) = server();
+    let mut ids = std::collections::BTreeSet::new();
+    for (before, name) in [("ping", "a"), ("ping", "b"), ("tombolo drop a", "a")] {
+        client.call(before);
+        client.ask(&format!("tombolo create {name} {HIDES}"), "+OK|");
+        client.ask(&format!("select {name}"), "+OK|");
+        assert!(ids.insert(grant(&mut client, 1_000)));
+    }
+    client.refused("tombolo alter a owner_down keep", &["has leases"]);
+    until("the lease has ended", || client.call("tombolo alter a owner_down keep") == "OK");
+}
+
+#[apply(simulated)]
+fn a_bag_answers_the_commands_of_sets() {
+    let (_servers, [mut client, _]) = declared("kind bag");
+    let cases = [
+        ("sadd a 1 2 3 2", json!(3)),
+        ("sadd b 3 4", json!(2)),
+        ("srem a 1 9", json!(1)),
+        ("smembers a", json!(["2", "3"])),
+        ("smismember a 1 2", json!([0, 1])),
+        ("sscan a 0 match 3", json!(["0", ["3"]])),
+        ("sinter a b", json!(["3"])),
+        ("sunionstore c a b", json!(3)),
+        ("smove b a 4", json!(1)),
+        ("spop b", json!("3")),
+        ("type a", json!("set")),
+        ("type b", json!("none")),
+        ("keys a*", json!(["a"])),
+        ("dbsize", json!(2)),
+        ("expire a 100", json!(1)),
+        ("ttl a", json!(100)),
+        ("eval \"redis.call('sadd', 'd', 'x') return redis.call('scard', 'd')\" 0", json!(1)),
+        ("del a b", json!(1)),
+        ("flushdb", json!("OK")),
+        ("scan 0", json!(["0", []])),
+    ];
+    for (line, expected) in cases {
+        assert_eq!(client.call(line), expected, "{line}");
+    }
+    for line in ["set k v", "hset k f v", "incr k", "lpush k v"] {
+        client.refused(line, &["WRONGTYPE", "commands of sets"]);
+    }
+}
+
+#[apply(simulated)]
+fn each_member_of_a_bag_expires_for_itself_and_merges() {
+    let (servers, [mut one, mut two]) = declared("kind bag ttl 60000");
+    one.ask("sadd room old renewed removed", ":3|");
+    shows(&mut two, "scard room", json!(3));
+    cut(&servers);
+    sleep(Duration::from_secs(30));
+    one.ask("sadd room renewed", ":0|");
+    one.ask("sadd room one", ":1|");
+    two.ask("srem room removed", ":1|");
+    two.ask("sadd room two", ":1|");
+    heal(&servers);
+    shows(&mut two, "smembers room", json!(["old", "one", "renewed", "two"]));
+    sleep(Duration::from_secs(31));
+    assert_eq!(one.call("smembers room"), json!(["one", "renewed", "two"]));
+}
