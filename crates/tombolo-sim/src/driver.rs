@@ -34,6 +34,7 @@ impl World {
         tables.limit.set(self.config.sync_limit.filter(|_| !self.ending));
         let born = self.steady();
         self.procs.push(Process {
+            has_restored: false,
             slot,
             id,
             incarnation,

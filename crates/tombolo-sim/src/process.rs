@@ -17,6 +17,8 @@ pub struct PausedState {
 
 /// A process of a node.
 pub struct Process {
+    /// True once a table was loaded from a snapshot.
+    pub(crate) has_restored: bool,
     /// Number of the node.
     pub slot: usize,
     /// Full node id.

@@ -125,6 +125,7 @@ impl World {
             return;
         }
         let (_, effects) = restored.expect("its other fragments were declared alike");
+        self.procs[process].has_restored = true;
         self.carry_out(process, effects);
         let mut came = Replayed::More;
         for frame in frames {

@@ -24,6 +24,11 @@ fn the_oracles_allow_what_the_rules_do() {
     let rare = [
         (300_008_875, "an outcome keeps a write, and deletes only outcomes"),
         (300_011_285, "a sibling expires just before the time of a renewal"),
+        (391_089_385_842, "ops advance `seen` during the first filling of an empty node"),
+        (
+            391_089_386_503,
+            "an expired value is a tombstone here, and removed ahead at the answerer",
+        ),
         (300_023_676, "a delay alone makes a table catch up"),
         (57_368_874_185_756, "a key expires while a script runs, and makes room for its commit"),
         (97_477_519_443_796, "a node that began alone frees an expiry, and then meets the others"),

@@ -210,7 +210,7 @@ impl Origins {
         }
     }
 
-    /// Adds to the causal context that `dot`, which is not live here, was removed.
+    /// Adds to the causal context that `dot`, which has no value here, was removed.
     pub fn remember_removed(&mut self, dot: Dot) {
         // A dot that `seen` covers needs no entry: it is dead because it is not live.
         if dot.seq > self.seen(dot.origin)

@@ -94,8 +94,11 @@ impl<S: Store> Replica<S> {
             if !dot.is_in(&end.reclaimed) {
                 self.reclaimed.remove(dot);
             }
-            // A dot that is still live was reclaimed there, and is kept here.
-            if !self.origins.is_live(dot) {
+            // A value that is still live was reclaimed there, and is kept here. A tombstone stays
+            // too, but an asker that still has its value must learn of the removal.
+            let is_tombstone =
+                self.tombstones.of(dot.origin).is_some_and(|it| it.contains(dot.seq));
+            if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {
                 self.origins.remember_removed(dot);
             }
         }

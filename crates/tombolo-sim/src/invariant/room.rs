@@ -5,7 +5,7 @@
 
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::Tables;
+use tombolo_core::{JoinState, Tables};
 
 /// Bytes by which the estimate of a chunk may be too low: its page may have to name further
 /// processes. That matters only beside the tiny limits of a simulation.
@@ -20,6 +20,10 @@ pub(crate) struct Room {
 /// Returns `None` if the frame is not to be judged.
 pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
     let me = &world.procs[process];
+    // Ops can advance `seen` during the first filling of a node that began empty.
+    if !me.has_restored && me.node.join_state() != JoinState::Joined {
+        return None;
+    }
     let used = me.node.tables().memory().filter(|_| world.config.one_step_bytes == 0)?.used;
     let is_judged = |id| me.look(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
     let all = me.node.tables().ids().into_iter().all(|id| is_judged(id) == Some(true));
