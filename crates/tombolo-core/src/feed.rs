@@ -139,8 +139,10 @@ impl Feed {
             // The end of a lease is told once, when its records are hidden.
             let was_told = self.follow_expiries(key, before, after, replica)
                 || !self.is_turning() && before.iter().all(is_of_ended);
-            let change = change_between(key, before, after, replica);
-            self.publish(change.filter(|it| !was_told || it.kind != ChangeKind::Delete));
+            // Each node sweeps for itself, so an expired value may still lie beside the next one.
+            if !was_told || shown(before, replica) != shown(after, replica) {
+                self.publish(change_between(key, before, after, replica));
+            }
         }
     }
 
@@ -176,7 +178,7 @@ impl Feed {
         true
     }
 
-    /// Notes the expiries of a change. Returns true if all values from before were told as expired.
+    /// Notes the expiries of a change. Returns true if all values that went were told as expired.
     fn follow_expiries<S: Store>(
         &mut self,
         key: &[u8],
@@ -192,7 +194,7 @@ impl Feed {
         for at in after.iter().filter_map(|it| it.expires.filter(|at| !is_in(before, at))) {
             self.expiries().into_iter().for_each(|all| all.insert(at, key, replica.time()));
         }
-        told == before.len()
+        told == before.iter().filter(|it| !after.contains(it)).count()
     }
 
     /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).

@@ -85,6 +85,20 @@ fn the_end_of_an_expired_value_is_told_as_its_delete() {
 }
 
 #[test]
+fn an_expiry_that_was_told_is_not_told_again_beside_the_next_value() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
+    let head = here.table.watch();
+    here.table.tell_expiries(NOW);
+    here.write(NOW, b"k", Change::Put { value: b"old", expires: Some(NOW.plus(1)), owner: None });
+    here.table.tell_expiries(NOW.plus(2));
+    // A writer that has swept the old value does not name it as replaced.
+    here.take_in(&there.write(NOW.plus(2), b"k", put(b"new")).unwrap());
+    here.age();
+    let kinds: Vec<_> = told(&here, head).into_iter().map(|(kind, _)| kind).collect();
+    assert_eq!(kinds, [ChangeKind::Insert, ChangeKind::Delete, ChangeKind::Insert]);
+}
+
+#[test]
 fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
     let head = here.table.watch();
