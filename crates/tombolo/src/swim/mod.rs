@@ -8,6 +8,8 @@
 //!
 //! - A linked peer that is not up gets repeated announcements. So two nodes that gave each other up
 //!   never stay apart while they are linked.
+//! - A peer whose link ends before it has answered is reported as down. `foca` never probes it, and
+//!   the link alone has made it a member that is up.
 //! - A process that was held up (suspended, or starved of CPU) does not declare the others down for
 //!   it. A timer that would do so is postponed once if it comes late, so that answers that wait in
 //!   the sockets count.
@@ -85,6 +87,8 @@ enum Wake {
     },
     AnnounceAgain,
     Calmed,
+    /// The link to this peer ended while the peer did not count as up.
+    Unanswered(Identity),
 }
 
 /// Reasons why a packet or a timer was rejected. The state is the same as if it had not come.
@@ -199,7 +203,9 @@ impl Swim {
 
     /// Notes that the link to the node called `name` is gone.
     pub(crate) fn unlinked(&mut self, name: &str) {
-        self.linked.remove(name);
+        if let Some(peer) = self.linked.remove(name).filter(|peer| !self.counts_as_up(peer)) {
+            self.outbox.wake(self.settings.suspicion, Wake::Unanswered(peer));
+        }
     }
 
     /// Takes in a packet, from any link.
@@ -226,6 +232,10 @@ impl Swim {
             Wake::AnnounceAgain => self.announce_again(),
             Wake::Calmed => {
                 self.agitated = false;
+                Ok(())
+            }
+            Wake::Unanswered(peer) => {
+                self.give_up(peer);
                 Ok(())
             }
             Wake::Foca { timer, put_off } => match self.grace(&timer) {
@@ -332,6 +342,15 @@ impl Swim {
             self.outbox.wake(ANNOUNCE_AGAIN, Wake::AnnounceAgain);
         }
         self.announce_to_missing()
+    }
+
+    /// Reports a peer as down, unless it is linked again, or has been heard of meanwhile.
+    fn give_up(&mut self, peer: Identity) {
+        let is_linked = self.linked.get(&peer.name).is_some_and(|it| it.started == peer.started);
+        if !is_linked && !self.counts_as_up(&peer) {
+            let heard = Output::Heard { id: peer.id(), address: peer.address, up: false };
+            self.outbox.outputs.push_back(heard);
+        }
     }
 
     fn counts_as_up(&self, peer: &Identity) -> bool {

@@ -222,6 +222,28 @@ fn halves_that_gave_each_other_up_are_one_again_when_the_links_are_back() {
 }
 
 #[test]
+fn a_peer_that_is_cut_off_before_it_has_answered_is_down() {
+    for seed in seeds() {
+        // The peer is new, was given up before, or is a new process.
+        for (is_known, started) in [(false, 1), (true, 1), (true, 2)] {
+            let mut network = Network::mesh(seed, if is_known { "ab" } else { "a" });
+            network.cut("a", "b");
+            network.run(10_000);
+            if !is_known || started > 1 {
+                network.start("b", started);
+            }
+            network.stop("b");
+            network.link("a", "b");
+            network.cut("a", "b");
+            let cut = network.now;
+            network.run(6_000);
+            let (of, up, at) = network.machines["a"].heard["b"];
+            assert!(of == started && !up && at > cut + 2_000, "seed {seed}");
+        }
+    }
+}
+
+#[test]
 fn a_member_that_leaves_is_down_at_once_and_stays_down() {
     for seed in seeds() {
         let mut network = Network::mesh(seed, "abcdef");

@@ -155,7 +155,14 @@ impl Engine {
         // The link may have made this node sure since the last tick.
         self.membership.check_unsure(&self.driver, &self.links);
         self.links.remove(link);
-        self.membership.unlinked(&self.links, link);
+        // A newer process of this name may be linked already, and the membership protocol knows
+        // links by name.
+        if self.mesh().named(&link.peer.name).is_none() {
+            self.with_swim(|swim| {
+                swim.unlinked(&link.peer.name);
+                Ok(())
+            });
+        }
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
         if !self.mesh().has_ended() {

@@ -102,8 +102,11 @@ impl Network {
     pub(super) fn cut(&mut self, a: &str, b: &str) {
         for (from, to) in [(a, b), (b, a)] {
             self.links.remove(&(from.to_string(), to.to_string()));
-            if let Some(machine) = self.machines.get_mut(from) {
-                machine.swim.unlinked(to);
+            if self.machines.contains_key(from) {
+                self.step(from, |swim| {
+                    swim.unlinked(to);
+                    Ok(())
+                });
             }
         }
     }

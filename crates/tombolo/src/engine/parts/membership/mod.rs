@@ -10,7 +10,6 @@ use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
 use crate::engine::parts::tables::Tables;
 use crate::mesh::handshake::Local;
-use crate::mesh::link::Link;
 use crate::mesh::profile::Profile;
 use crate::swim::{Swim, Token};
 use down_history::DownHistory;
@@ -96,16 +95,6 @@ impl Membership {
 
     pub(crate) fn downs(&self) -> &DownHistory {
         &self.down_history
-    }
-
-    /// Tells the membership protocol that a link was removed.
-    pub(in crate::engine) fn unlinked(&self, links: &Links, link: &Link) {
-        assert!(link.closed.is_cancelled(), "a link is closed before the protocol learns of it");
-        // A newer process of this name may be linked already, and the membership protocol knows
-        // links by name.
-        if links.mesh().named(&link.peer.name).is_none() {
-            self.swim.lock().unlinked(&link.peer.name);
-        }
     }
 
     /// Returns true if the last profile of this node or of another member has a function.
