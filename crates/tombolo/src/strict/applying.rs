@@ -127,6 +127,8 @@ impl Strict {
         let is_first = self.shown.borrow().catalog.is_none();
         if stage == Stage::Current || stage == Stage::Loaded && is_first {
             self.show(&mut node);
+            // Links that were made while the files were read have had no greeting.
+            self.engine.mesh().links().iter().filter(|_| is_first).for_each(|it| self.greet(it));
         }
         if stage == Stage::Current {
             // The cluster time of a process jumps when it first compares its clock.

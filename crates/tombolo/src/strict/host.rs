@@ -121,15 +121,19 @@ impl Node {
     }
 }
 
+impl Strict {
+    /// Tells a peer the names and numbers of the strict tables, if this node knows them.
+    pub(super) fn greet(&self, link: &Link) {
+        let Some(catalog) = self.shown.borrow().catalog.clone() else { return };
+        let names = self.shown_names().into_iter().collect();
+        let numbers = catalog.facts.numbers.keys().copied().collect();
+        link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
+    }
+}
+
 impl StrictEnd for Node {
     fn greet(&self, link: &Link) {
-        let Some(strict) = self.0.upgrade() else { return };
-        let catalog = strict.shown.borrow().catalog.clone();
-        if let Some(catalog) = catalog {
-            let names = strict.shown_names().into_iter().collect();
-            let numbers = catalog.facts.numbers.keys().copied().collect();
-            link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
-        }
+        self.0.upgrade().inspect(|strict| strict.greet(link));
     }
 
     fn receive(&self, link: &Link, message: &[u8]) -> bool {

@@ -66,8 +66,8 @@ pub(super) enum Message {
     Change { reign: u64, number: u64 },
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
-    /// The sender belongs to a group, whose tables have these names and numbers. It is the first
-    /// message of a link.
+    /// The sender belongs to a group, whose tables have these names and numbers. It is sent once
+    /// on each link, as soon as the sender knows them.
     Names { names: Vec<String>, numbers: Vec<u8> },
     /// The time of a node, for its leader.
     Time(Told),
