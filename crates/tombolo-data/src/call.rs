@@ -13,7 +13,7 @@ use crate::transaction::{Draft, Transaction};
 use crate::writes::Kind;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use tombolo_core::{Incarnation, Millis, Refused};
+use tombolo_core::{Incarnation, LeaseId, Millis, Refused};
 
 /// A function that executes a call. It gets the argument, and returns the answer.
 pub type Procedure<'p> = dyn Fn(&mut Transaction<'_>, &[u8]) -> Result<Vec<u8>, Refused> + 'p;
@@ -213,7 +213,15 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
     // The writes were decided at the asker's time. A deadline among them may have passed since.
     transaction.start.now = Millis(began);
     for write in writes {
+        let is_of_lease = |record: &[u8]| record.starts_with(&LeaseId::RECORDS);
         let done = match write {
+            Proposed::Put { record, value, owner, .. } if is_of_lease(record) => {
+                transaction.start.needs_level_16 = true;
+                transaction.write_of_lease(record, Kind::Put(owner.map(Incarnation)), value)
+            }
+            Proposed::Delete { record } if is_of_lease(record) => {
+                transaction.write_of_lease(record, Kind::Delete, &[])
+            }
             Proposed::Put { record, value, expires, owner } => transaction.write(
                 record,
                 Kind::Put(owner.map(Incarnation)),

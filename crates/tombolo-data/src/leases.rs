@@ -134,10 +134,15 @@ impl Transaction<'_> {
 
     /// Writes or deletes the grant or the term. They do not get the table's time to live.
     fn keep_lease(&mut self, id: LeaseId, record: &[u8], value: Option<&[u8]>) -> Done {
-        self.charge(WRITE, record.len())?;
         let kind = value.map_or(Kind::Delete, |_| Kind::Put(Some(id.keeper())));
+        self.write_of_lease(record, kind, value.unwrap_or_default())
+    }
+
+    /// Writes a record of a lease, which [`Transaction::write`] refuses.
+    pub(crate) fn write_of_lease(&mut self, record: &[u8], kind: Kind, value: &[u8]) -> Done {
+        self.charge(WRITE, record.len())?;
         let writes = self.writes.as_mut().ok_or(TransactionError::ReadOnly)?;
-        writes.set(record, false, kind, value.unwrap_or_default(), None);
+        writes.set(record, false, kind, value, None);
         Ok(())
     }
 }
