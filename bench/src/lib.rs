@@ -34,6 +34,8 @@ mod book {
     struct Readme;
     #[doc = include_str!("../../docs/getting-started.md")]
     struct GettingStarted;
+    #[doc = include_str!("../../docs/tutorial.md")]
+    struct Tutorial;
     #[doc = include_str!("../../docs/from/cets.md")]
     struct Cets;
     #[doc = include_str!("../../docs/from/groot.md")]

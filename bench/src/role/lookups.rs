@@ -100,7 +100,7 @@ pub fn play(options: &Lookups) -> Result<()> {
         Box::new(Papaya(HashMap::with_hasher(RandomState::default()))),
         Box::new(Raw("set", table("set", Kind::Set)?)),
         Box::new(Raw("ordered_set", table("ordered_set", Kind::OrderedSet)?)),
-        Box::new(Typed(runtime.block_on(node.table("typed"))?, runtime.handle().clone())),
+        Box::new(Typed(runtime.block_on(node.open("typed"))?, runtime.handle().clone())),
     ];
     for subject in &subjects {
         for number in 0..options.records {

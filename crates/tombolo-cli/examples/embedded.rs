@@ -4,6 +4,7 @@
 //! the key of each write that was acknowledged.
 
 use std::time::Duration;
+use tombolo::{Database, Table};
 
 use tombolo::Node;
 
@@ -12,9 +13,9 @@ async fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
     let builder = Node::builder().name("api").cluster_name(&arguments.next().unwrap_or_default());
     let node = builder.listen("127.0.0.1:0".parse()?).join(arguments).start().await?;
-    let numbers = node.table::<usize, usize>("typed").await?;
-    let ordered = node.database("ordered").await?;
-    let strict = node.database("strict").await?;
+    let numbers = node.open::<Table<usize, usize>>("typed").await?;
+    let ordered = node.open::<Database>("ordered").await?;
+    let strict = node.open::<Database>("strict").await?;
 
     let input = std::thread::spawn(|| std::io::stdin().lines().count());
     // The numbers go on from those of the earlier processes, so a lost record repeats one.

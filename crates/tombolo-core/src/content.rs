@@ -154,6 +154,11 @@ impl<S: Store> Content<S> {
         self.conflicts.alarm(&self.replica, resolvable, now, cause)
     }
 
+    /// See [`Conflicts::end_alarms`].
+    pub fn end_alarms(&mut self) {
+        self.conflicts.end_alarms(self.replica.time());
+    }
+
     /// Adds events that were overridden to the ledger.
     pub fn note_discarded(&mut self, now: Millis, key: &[u8], discarded: Discarded) {
         self.replica.set_time(now);

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tombolo::admin::AdminError;
-use tombolo::conflict::{Choice, ResolveError};
+use tombolo::conflict::ResolveError;
+use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 use tombolo::status::LedgerStatus;
 use tombolo::{Ack, CreateError, Kind, Node, Receipt, Refused, WriteError};

@@ -1,7 +1,7 @@
 //! The creation of strict tables, and their database numbers.
 
-use tombolo::admin::Reservation;
 use tombolo::raw::RawTable;
+use tombolo::raw::Reservation;
 use tombolo::{Consistency, Declaration, Node, WriteError};
 use tombolo_redis::DATABASES;
 

@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::hint::black_box;
 use std::time::Instant;
+use tombolo::Table;
 
 const ROUNDS: usize = 15;
 const REPEATS: u32 = 20_000;
@@ -131,7 +132,7 @@ struct Login<Text> {
 /// Times the reads of a table that fits the processor's caches.
 async fn measure_reads() -> Result<(), Box<dyn std::error::Error>> {
     let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-    let logins = node.table::<String, Login<String>>("logins").await?;
+    let logins = node.open::<Table<String, Login<String>>>("logins").await?;
     let keys: Vec<String> = (0..1_000).map(|number| format!("token-{number}")).collect();
     for key in &keys {
         let login = Login {

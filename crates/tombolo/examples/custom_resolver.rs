@@ -6,8 +6,7 @@
 
 use std::error::Error;
 use tombolo::conflict::{Resolution, Sibling};
-use tombolo::raw::RawTable;
-use tombolo::{Declaration, Node, NodeBuilder, Policy};
+use tombolo::{Definition, Node, NodeBuilder, Policy, Table};
 use tombolo_sim::{CheckSettings, check_resolver};
 
 /// Baskets are lists of words. What somebody put into one of them is in the outcome.
@@ -33,11 +32,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let b = node("b").join([a.status().address]).start().await?;
     let here = baskets(&a).await?;
     let there = baskets(&b).await?;
-    here.insert(b"ada", b"tea", None)?;
+    here.insert("ada", "tea").await?;
 
     a.admin().cut("b")?;
-    here.insert(b"ada", b"bread tea", None)?;
-    there.insert(b"ada", b"ink tea", None)?;
+    here.insert("ada", "bread tea").await?;
+    there.insert("ada", "ink tea").await?;
     println!("in the split: a reads {:?}, b reads {:?}", read(&here), read(&there));
 
     a.admin().heal();
@@ -69,13 +68,11 @@ fn node(name: &str) -> NodeBuilder {
     Node::builder().name(name).listen(([127, 0, 0, 1], 0).into()).resolver("union", union)
 }
 
-async fn baskets(node: &Node) -> Result<RawTable, Box<dyn Error>> {
+async fn baskets(node: &Node) -> Result<Table<String, String>, Box<dyn Error>> {
     let policy = Policy::Resolve("union".to_owned());
-    Ok(node.raw_table_with("baskets", Declaration { policy, ..Declaration::default() }).await?)
+    Ok(node.open(Definition::new("baskets").plain().policy(policy)).await?)
 }
 
-fn read(baskets: &RawTable) -> String {
-    baskets.read(b"ada", |held| {
-        held.map(|held| String::from_utf8_lossy(held.value).into_owned()).unwrap_or_default()
-    })
+fn read(baskets: &Table<String, String>) -> String {
+    baskets.get("ada").ok().flatten().unwrap_or_default()
 }

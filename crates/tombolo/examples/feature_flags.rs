@@ -20,7 +20,7 @@ fn is_on(flags: &Flags, name: &str, user: u64) -> bool {
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let flags: Flags = node.table("flags").await?;
+    let flags: Flags = node.open::<Table<_, _>>("flags").await?;
 
     println!("type `NAME PERCENT` to set a flag, or `NAME` to try it");
     for line in std::io::stdin().lines() {

@@ -10,8 +10,7 @@
 
 use std::error::Error;
 use std::time::{Duration, Instant};
-use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Node};
+use tombolo::{Ack, Declaration, Definition, Node, Table};
 
 const THREADS: u32 = 2;
 
@@ -25,7 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         for fragments in [1, 8] {
             let name = format!("of-{fragments}");
             let declaration = Declaration { fragments, ..Declaration::default() };
-            let table = a.raw_table_with(&name, declaration).await?;
+            let table = a.open(Definition::declared(&name, declaration)).await?;
             let took = write(&table, writes).await?;
             let each = took.as_nanos() / u128::from(THREADS * writes);
             println!("round {round}, {fragments} fragments: {each} ns a write");
@@ -37,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Lets all threads write at the same time, and waits until the other node has everything.
-async fn write(table: &RawTable, writes: u32) -> Result<Duration, Box<dyn Error>> {
+async fn write(table: &Table<String, String>, writes: u32) -> Result<Duration, Box<dyn Error>> {
     let start = Instant::now();
     let threads: Vec<_> = (0..THREADS)
         .map(|thread| {
@@ -45,7 +44,7 @@ async fn write(table: &RawTable, writes: u32) -> Result<Duration, Box<dyn Error>
             std::thread::spawn(move || {
                 for number in 0..writes {
                     let key = format!("{thread}:{}", number % 50_000);
-                    table.insert(key.as_bytes(), b"a value of some bytes", None)?;
+                    table.insert(&key, "a value of some bytes").ack(Ack::Local).wait()?;
                 }
                 Ok::<_, tombolo::WriteError>(())
             })
@@ -57,8 +56,7 @@ async fn write(table: &RawTable, writes: u32) -> Result<Duration, Box<dyn Error>
     let took = start.elapsed();
     // One more write to each fragment: whoever has those has all.
     for number in 0..100u32 {
-        let receipt = table.insert(&number.to_be_bytes(), b"", None)?;
-        table.acknowledged(receipt, Ack::All, Duration::from_secs(60)).await?;
+        table.insert(&number.to_string(), "").timeout(Duration::from_secs(60)).await?;
     }
     Ok(took)
 }

@@ -45,7 +45,7 @@ async fn run(job: &str) {
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let database = node.database("jobs").await?;
+    let database = node.open::<Database>("jobs").await?;
     let queue = database.list::<String>("queue");
     tokio::spawn(async move {
         while let Err(error) = work(&node, &database).await {

@@ -10,11 +10,12 @@
 mod common;
 
 use std::time::Duration;
+use tombolo::Database;
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let lock = node.database("locks").await?.lock("report");
+    let lock = node.open::<Database>("locks").await?.lock("report");
 
     println!("type the seconds for which to hold the lock");
     for seconds in std::io::stdin().lines() {

@@ -8,7 +8,7 @@
 
 mod common;
 
-use tombolo::{Declaration, Kind, OwnerDown, Policy, Table};
+use tombolo::{Declaration, Definition, Kind, OwnerDown, Policy, Table};
 
 /// Room, user and node. With the node in the key, a user may be connected to several.
 type Presence = Table<(String, String, String), ()>;
@@ -23,7 +23,8 @@ async fn main() -> common::Result<()> {
         owner_down: OwnerDown::Hide,
         ..Declaration::default()
     };
-    let presence: Presence = node.table_with("presence", declaration).await?;
+    let presence: Presence =
+        node.open::<Table<_, _>>(Definition::declared("presence", declaration)).await?;
     let key = |room: &str, user: &str| (room.to_owned(), user.to_owned(), node.name().to_owned());
 
     println!("type `enter ROOM USER`, `leave ROOM USER` or `list ROOM`");

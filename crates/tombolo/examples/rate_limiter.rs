@@ -15,14 +15,14 @@ use tombolo::{Database, WriteError};
 
 async fn may_pass(limits: &Database, user: &str) -> Result<bool, WriteError> {
     // The first request begins the minute, and the counter ends with it.
-    let count = limits.counter(user).with_ttl(Duration::from_secs(60)).add(1).await?;
+    let count = limits.counter(user).add(1).ttl(Duration::from_secs(60)).keep_ttl().await?;
     Ok(count <= 10)
 }
 
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let limits = node.database("limits").await?;
+    let limits = node.open::<Database>("limits").await?;
 
     println!("type the name of a user for each request");
     for user in std::io::stdin().lines() {

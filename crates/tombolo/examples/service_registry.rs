@@ -19,7 +19,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let any = "127.0.0.1:0".parse()?;
     let a = Node::builder().name("a").listen(any).start().await?;
     let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
-    let (here, there): (Registry, Registry) = (a.bag("services").await?, b.bag("services").await?);
+    let (here, there): (Registry, Registry) =
+        (a.open::<Bag<_, _>>("services").await?, b.open::<Bag<_, _>>("services").await?);
 
     // Two instances of one service, on two nodes: their entries never compete.
     let first = tokio::spawn(serve(here.clone(), "search", "10.0.0.1:80".parse()?));

@@ -56,7 +56,7 @@ async fn main() -> common::Result<()> {
     let service = Router::new()
         .route("/sessions", post(log_in))
         .route("/sessions/{token}", get(look_up).delete(log_out))
-        .with_state(node.table("sessions").await?);
+        .with_state(node.open::<Table<_, _>>("sessions").await?);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("serving http://{}", listener.local_addr()?);
     Ok(axum::serve(listener, service).await?)

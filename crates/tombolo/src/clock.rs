@@ -56,11 +56,6 @@ pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the time `span` after `at`, or a time that never comes if that is out of range.
-pub(crate) fn later(at: SystemTime, span: Duration) -> SystemTime {
-    at + Duration::from_millis(millis(span))
-}
-
 /// Returns a monotonic time: the wall clock at the first call, plus the time elapsed since. Waits
 /// and timeouts use it.
 pub(crate) fn steady() -> Millis {

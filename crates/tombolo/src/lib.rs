@@ -1,5 +1,7 @@
 #![doc = include_str!("front.md")]
 #![deny(missing_docs, missing_debug_implementations)]
+// The build with the feature finds what nobody uses.
+#![cfg_attr(not(feature = "raw"), allow(dead_code, unreachable_pub, unused_imports))]
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod backup;
@@ -8,6 +10,7 @@ mod callback;
 mod clock;
 mod codec;
 mod database;
+mod definition;
 mod engine;
 #[cfg(test)]
 mod frozen;
@@ -30,6 +33,7 @@ mod strays;
 mod strict;
 mod swim;
 mod table;
+mod test_cluster;
 mod topics;
 mod typed;
 mod upkeep;
@@ -38,10 +42,8 @@ mod watch;
 pub use builder::NodeBuilder;
 pub use callback::events::{EventStream, NodeEvent};
 pub use codec::{Compact, DecodeError, EncodeError, EncodesAs};
-pub use database::{
-    Counter, Database, DatabaseTransaction, List, Lock, LockGuard, Map, Set, SortedSet, Stream,
-    Value, Within,
-};
+pub use database::{Counter, Database, List, Lock, LockGuard, Map, Set, SortedSet, Stream, Value};
+pub use definition::{Definition, Handle};
 pub use model::error::{ReadError, StopReason, WriteError};
 pub use model::receipt::{Ack, AckTimeout, Acked, Receipt};
 pub use model::start_error::StartError;
@@ -50,6 +52,7 @@ pub use node::health::{NotReady, PingError};
 pub use node::{CreateError, Node};
 pub use table::dump::DumpError;
 pub use table::freshness::Stale;
+pub use table::lease::Lease;
 pub use table::pause::PauseGuard;
 pub use tombolo_core::{
     Consistency, Declaration, DeclarationError, DeclarationMismatch, Encoding, Evict, Kind, Merge,
@@ -62,42 +65,43 @@ pub use tombolo_status as status;
 pub use tombolo_status::Status;
 pub use tombolo_store::CountedSystem;
 pub use topics::{PublishError, Published, SubscribeError, Subscriber};
-pub use typed::{
-    Bag, Batch, BeginsWith, Compared, Insert, Record, Records, Ref, Replaced, Table, Transaction,
-    Write,
-};
+pub use typed::{Bag, Batch, BeginsWith, Ref, Table, Transaction, Write};
 pub use watch::{Cursor, TableWatch, WatchEvent};
 
 /// Administrative operations and their error; see [`Node::admin`].
 pub mod admin {
     pub use crate::node::admin::Admin;
-    #[cfg(feature = "strict")]
-    pub use crate::strict::Reservation;
     pub use tombolo_core::AdminError;
 }
 
 /// Conflicts: values that were written concurrently, and functions that settle them.
 ///
-/// A [`RawTable`](raw::RawTable) resolves them, and lists what was discarded as
-/// [`Conflict`](status::Conflict)s.
+/// [`Table::resolve`] resolves them, and [`Table::conflicts`] lists what was discarded.
 pub mod conflict {
     pub use crate::callback::resolve::{Resolution, Resolver, Sibling, Version};
-    pub use crate::table::conflict::{Choice, ResolveError};
+    pub use crate::table::conflict::ResolveError;
 }
 
-/// Tables of bytes, on which the tables of Rust types are built.
-///
-/// Use them for records that other languages read and write, and for what typed tables do not have:
-/// conflicts, digests, transactions and calls.
+/// Help for the tests of programs.
+pub mod testing {
+    pub use crate::test_cluster::Cluster;
+}
+
+/// The tables of bytes on which the daemon is built. **Not a part of the promised API**: any patch
+/// may change this module, and the methods that its feature `raw` adds to other types.
 ///
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
+#[cfg(feature = "raw")]
 pub mod raw {
     pub use crate::backup::capture::TableCapture;
     pub use crate::clock::cluster_time;
     pub use crate::memory::Account;
     pub use crate::model::record::RawRecord;
     pub use crate::patience::{aside, runtime};
+    #[cfg(feature = "strict")]
+    pub use crate::strict::Reservation;
     pub use crate::table::batch::RawBatch;
+    pub use crate::table::conflict::Choice;
     pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use crate::tidy::{File, Violation};
 
 /// The packages that each package may depend on.
-const ARROWS: [(&str, &[&str]); 20] = [
+const ARROWS: [(&str, &[&str]); 21] = [
     ("tombolo-core", &[]),
     ("tombolo-wire", &["tombolo-core"]),
     ("tombolo-data", &["tombolo-core"]),
@@ -33,6 +33,7 @@ const ARROWS: [(&str, &[&str]); 20] = [
             "tombolo-tls",
         ],
     ),
+    ("tombolo-tower-sessions", &["tombolo"]),
     (
         "tombolo-server",
         &["tombolo", "tombolo-data", "tombolo-platform", "tombolo-redis", "tombolo-tls"],

@@ -53,7 +53,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
                 report(at, "the docs do not say what a drop leaves", "Add `# Cancel safety`");
             }
             let name = code[at..].split([' ', '(', '<']).nth(3).unwrap_or_default();
-            if words(test, &format!(".{name}")).next().is_none() {
+            if [".", "::"].iter().all(|it| words(test, &format!("{it}{name}")).next().is_none()) {
                 report(at, "the method is not tried without Tokio", &format!("Call it in {TEST}"));
             }
         }

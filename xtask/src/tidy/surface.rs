@@ -7,7 +7,7 @@ use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
 /// Limit of the exported names.
-const NAMES: usize = 121;
+const NAMES: usize = 90;
 
 const FOLDER: &str = "crates/tombolo/src/";
 
@@ -36,8 +36,10 @@ pub fn check(files: &[File]) -> Vec<Violation> {
 fn names(path: &str, files: &[File]) -> usize {
     let Some(file) = files.iter().find(|file| file.path == path) else { return 0 };
     let code = code_of(&file.text);
+    // The module for the daemon comes last, and is not promised.
+    let code = code.split("pub mod raw").next().unwrap_or_default();
     let mut count = 0;
-    for item in words(&code, "pub").filter_map(|at| code[at..].strip_prefix("pub ")) {
+    for item in words(code, "pub").filter_map(|at| code[at..].strip_prefix("pub ")) {
         let statement = item.split(';').next().unwrap_or_default();
         count += match statement.split_once(' ') {
             // A glob could export any number of names.
@@ -73,7 +75,7 @@ mod tests {
             file("a/mod.rs", "pub use x::E;\npub(crate) use x::F;\n// pub use x::G;"),
             file("b.rs", "pub struct H;"),
         ];
-        assert_eq!(names(&files[0].path, &files), 6);
+        assert_eq!(names(&files[0].path, &files), 4);
     }
 
     #[test]

@@ -65,7 +65,7 @@ impl Tables {
     /// Opens both tables.
     pub async fn open(node: &Node) -> Result<Tables> {
         let raw = node.raw_table_with("bytes", Declaration::default());
-        let (typed, raw) = tokio::try_join!(node.table("bench"), raw)?;
+        let (typed, raw) = tokio::try_join!(node.open("bench"), raw)?;
         Ok(Tables { typed, raw })
     }
 }

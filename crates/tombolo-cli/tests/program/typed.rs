@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
-use tombolo::{Declaration, Kind};
+use tombolo::{Bag, Declaration, Definition, Kind, Table};
 use tombolo_cli::client::{Client, Reply};
 
 use crate::common::{Node, PATIENCE, Process, tombolo, wait_until};
@@ -32,7 +32,7 @@ fn wait_for_record(daemon: &Node, table: &str) {
 #[test]
 fn the_commands_for_records_show_and_take_json() {
     let (daemon, program, runtime) = beside();
-    let flags = runtime.block_on(program.table::<String, Flag>("flags")).unwrap();
+    let flags = runtime.block_on(program.open::<Table<String, Flag>>("flags")).unwrap();
     runtime.block_on(flags.insert("signup", &Flag { percent: 25, note: None })).unwrap();
     wait_for_record(&daemon, "flags");
     let ask = |words: &[&str]| done(&daemon, &[words, &["--table", "flags"]].concat());
@@ -58,7 +58,8 @@ fn the_commands_for_records_show_and_take_json() {
 fn ordered_tables_and_bags_show_and_take_json() {
     let (daemon, program, runtime) = beside();
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    let seats = program.table_with::<(String, u32), String>("seats", ordered);
+    let seats =
+        program.open::<Table<(String, u32), String>>(Definition::declared("seats", ordered));
     let seats = runtime.block_on(seats).unwrap();
     runtime.block_on(seats.insert(&("hall".to_owned(), 10), "ada")).unwrap();
     wait_for_record(&daemon, "seats");
@@ -67,7 +68,7 @@ fn ordered_tables_and_bags_show_and_take_json() {
     assert_eq!(listed, "[\"hall\",9]\t\"bob\"\n[\"hall\",10]\t\"ada\"\n");
     wait_until("the program reads it", || seats.contains(&("hall".to_owned(), 9)));
 
-    let tags = runtime.block_on(program.bag::<u32, String>("tags")).unwrap();
+    let tags = runtime.block_on(program.open::<Bag<u32, String>>("tags")).unwrap();
     runtime.block_on(tags.insert(&7, "new")).unwrap();
     wait_for_record(&daemon, "tags");
     done(&daemon, &["set", "8", r#""old""#, "--table", "tags"]);

@@ -46,6 +46,11 @@ impl Conflicts {
             return;
         }
         self.policy = policy.into();
+        self.end_alarms(time);
+    }
+
+    /// Ends all alarms, so that the policy judges their keys again.
+    pub fn end_alarms(&mut self, time: Millis) {
         for key in self.siblings.end_alarms() {
             self.ledger.settle(&key, time);
         }

@@ -71,6 +71,11 @@ impl<S: Store> Table<S> {
         self.content.alarm(resolvable, now, cause)
     }
 
+    /// Ends all alarms, because the policy has got its function. Their keys are judged again.
+    pub fn end_alarms(&mut self) {
+        self.content.end_alarms();
+    }
+
     /// The outcome that keeps `sibling`. The sibling is normally not rewritten: a concurrent delete
     /// would miss the new write, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolved<'e> {

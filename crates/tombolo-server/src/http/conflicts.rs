@@ -1,7 +1,7 @@
 //! HTTP handlers that list conflicts and apply an operator's decisions.
 
 use tombolo::Ack;
-use tombolo::conflict::Choice;
+use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 
 use super::given::{one_of, required};

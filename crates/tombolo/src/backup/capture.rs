@@ -97,7 +97,11 @@ impl Node {
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn capture(&self, tables: &[RawTable]) -> Result<Vec<TableCapture>, BackupError> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn capture(
+        &self,
+        tables: &[RawTable],
+    ) -> Result<Vec<TableCapture>, BackupError> {
         let names: std::collections::HashSet<&str> = tables.iter().map(RawTable::name).collect();
         assert_eq!(names.len(), tables.len(), "a table is given twice");
         if let Some(table) = tables.iter().find(|table| !table.is_writable()) {

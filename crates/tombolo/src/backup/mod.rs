@@ -8,7 +8,7 @@
 //! # use tombolo::backup::RestoreOptions;
 //! # let node = tombolo::Node::builder().name("a").listen("127.0.0.1:0".parse()?);
 //! # let node = node.start().await?;
-//! let online = node.table::<String, u32>("online").await?;
+//! let online = node.open::<tombolo::Table<String, u32>>("online").await?;
 //! online.insert("ada", &3).await?;
 //! let mut file = Vec::new();
 //! for bytes in node.backup(None).await? {

@@ -80,7 +80,8 @@ impl Restore {
     }
 
     /// Returns the number of bytes that the restore keeps until their block or key is complete.
-    pub fn held(&self) -> usize {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn held(&self) -> usize {
         self.reader.held() + self.targets.iter().flatten().map(Target::open_bytes).sum::<usize>()
     }
 

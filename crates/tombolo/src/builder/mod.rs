@@ -3,8 +3,7 @@
 mod launch;
 
 use crate::callback::events::{Hook, NodeEvent};
-use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
-use crate::codec::{Codec, decode_value};
+use crate::callback::resolve::{Functions, Resolver};
 use crate::model::debug_as;
 use crate::model::receipt::Ack;
 #[cfg(feature = "tls")]
@@ -12,8 +11,6 @@ use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::node::departure::Departure;
 use crate::swim::detector::Detector;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -185,7 +182,7 @@ impl NodeBuilder {
     ///
     /// Two conditions delay the start for as long as they last: a process that accepts the
     /// connection but refuses the link or stays silent, and a discovery back-end that has only
-    /// failed. [`Node::table`] then fails with the reason after this time, or 30 s with `None`.
+    /// failed. [`Node::open`] then fails with the reason after this time, or 30 s with `None`.
     #[must_use]
     pub fn begin_after(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
@@ -320,7 +317,8 @@ impl NodeBuilder {
     /// these database numbers, except a strict one. If all members promise that, a strict table
     /// gets such a number while some are away. Default: none.
     #[must_use]
-    pub fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
         self.strict_numbers = numbers.into_iter().collect();
         self
     }
@@ -403,62 +401,12 @@ impl NodeBuilder {
         self
     }
 
-    /// Registers the resolver of the tables that are declared `resolve(NAME)`. Register the same
-    /// one on every node: a node without it shows the newest value and raises an alarm.
+    /// Registers a resolver of bytes for all tables that are declared `resolve(NAME)`. Register the
+    /// same one on every node: a node without it shows the newest value and raises an alarm. For
+    /// the values of one table, use [`Definition::resolve`](crate::Definition::resolve).
     #[must_use]
     pub fn resolver(self, name: &str, resolver: impl Resolver) -> Self {
-        let resolver: Arc<dyn Resolver> = Arc::new(resolver);
-        self.functions.add_resolver(name, Box::new(move |_| Arc::clone(&resolver)));
-        self
-    }
-
-    /// Registers a resolver for typed tables, like [`NodeBuilder::resolver`]. `resolve` gets the
-    /// key and the values, the newest last. It returns the value that replaces them, or `None` to
-    /// delete the key. If the bytes are not of these types, the siblings stay, with an alarm.
-    #[must_use]
-    pub fn resolver_of<K, V>(
-        self,
-        name: &str,
-        resolve: impl Fn(&K, Vec<V>) -> Option<V> + Send + Sync + 'static,
-    ) -> Self
-    where
-        K: Serialize + DeserializeOwned,
-        V: Serialize + DeserializeOwned,
-    {
-        let resolve = Arc::new(resolve);
-        // The codec depends on the table, which is not known yet, so each table builds its own
-        // resolver.
-        let of_table = move |codec: &Codec| -> Arc<dyn Resolver> {
-            let resolve = Arc::clone(&resolve);
-            let codec = codec.clone();
-            Arc::new(move |key: &[u8], siblings: &[Sibling<'_>]| {
-                let values = siblings.iter().map(|one| codec.decode_value(key, one.value));
-                let (Ok(key), Ok(values)) = (codec.decode_key(key), values.collect()) else {
-                    // A value of another type, perhaps of a newer version of the program, must not
-                    // be lost.
-                    return Resolution::KeepBoth;
-                };
-                match resolve(&key, values).map(|value| codec.value::<V, _>(&value)) {
-                    None => Resolution::Delete,
-                    Some(Ok(value)) => Resolution::Value(value),
-                    Some(Err(_)) => Resolution::KeepBoth,
-                }
-            })
-        };
-        self.functions.add_resolver(name, Box::new(of_table));
-        self
-    }
-
-    /// Registers the function that returns the version of a value, for the tables that are declared
-    /// `last_version(NAME)`. `V` is the type of the tables' values.
-    #[must_use]
-    pub fn version_of<V: DeserializeOwned>(
-        self,
-        name: &str,
-        version: impl Fn(&V) -> Version + Send + Sync + 'static,
-    ) -> Self {
-        let of_bytes = move |value: &[u8]| decode_value(value).ok().map(|v| version(&v));
-        self.functions.add_versioner(name, Arc::new(of_bytes));
+        self.functions.add_resolver(name, None, Arc::new(resolver));
         self
     }
 
@@ -483,7 +431,8 @@ impl NodeBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::Node;
     /// let builder = Node::builder().on_node_down(async |down| {
-    ///     let Ok(homes) = down.guarded().table::<String, String>("homes").await else { return };
+    ///     let homes = down.guarded().open::<tombolo::Table<String, String>>("homes").await;
+    ///     let Ok(homes) = homes else { return };
     ///     if let Err(error) = homes.remove(down.name()).await {
     ///         eprintln!("the home of {} may stay: {error}", down.name());
     ///     }
@@ -539,11 +488,11 @@ impl NodeBuilder {
     ///     node.data_dir(dir.path())
     /// };
     /// let node = describe().start().await?;
-    /// node.table::<String, u32>("online").await?.insert(&"ada".to_owned(), &3).await?;
+    /// node.open::<tombolo::Table<String, u32>>("online").await?.insert("ada", &3).await?;
     /// node.leave().await; // writes the last snapshot
     ///
     /// let node = describe().start().await?;
-    /// let online = node.table::<String, u32>("online").await?;
+    /// let online = node.open::<tombolo::Table<String, u32>>("online").await?;
     /// assert_eq!(online.get(&"ada".to_owned())?, Some(3));
     /// # Ok(())
     /// # }

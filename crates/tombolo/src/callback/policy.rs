@@ -4,7 +4,6 @@
 use crate::callback::resolve::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::callback::trouble::Trouble;
 use crate::clock::moment;
-use crate::codec::Codec;
 use crate::codec::field::Path;
 use std::sync::Arc;
 use tombolo_core::{Declaration, EntryRef, Kind, Millis, Policy};
@@ -34,7 +33,6 @@ pub(crate) fn registered_name(policy: &Policy) -> Option<&str> {
 /// Policy of a table, with the functions that it needs to judge siblings.
 pub(crate) struct Judge {
     table: String,
-    codec: Codec,
     policy: Policy,
     functions: Arc<Functions>,
     /// Method of finding the version of a value, if the policy compares versions.
@@ -82,7 +80,6 @@ impl Judge {
             objects: Objects(second),
             is_bag: declared.kind == Kind::Bag,
             table: table.to_owned(),
-            codec: Codec::new(table, declared.kind),
             policy: policy.clone(),
             functions: Arc::clone(functions),
             versions,
@@ -94,7 +91,7 @@ impl Judge {
     /// Returns the resolver, if the policy names one that the program registered.
     pub(crate) fn resolver(&self) -> Option<Arc<dyn Resolver>> {
         match &self.policy {
-            Policy::Resolve(name) => self.functions.resolver(name, &self.codec),
+            Policy::Resolve(name) => self.functions.resolver(name, &self.table),
             _ => None,
         }
     }
@@ -134,7 +131,7 @@ impl Judge {
             None => return Verdict::Keep(siblings.len() - 1),
             // Reading a field runs no code of the program, so it needs no guard.
             Some(Versions::Path(path)) => Ok(values.map(|value| path.find(value)).collect()),
-            Some(Versions::Named(name)) => match self.functions.versioner(name) {
+            Some(Versions::Named(name)) => match self.functions.versioner(name, &self.table) {
                 Some(find) => self.call(&version_name(name), key, || values.map(&*find).collect()),
                 None => return Verdict::Undecided(format!("no function {name:?} is registered")),
             },
@@ -162,7 +159,9 @@ impl Judge {
             (Policy::Lua(function), _) => {
                 !self.functions.interpreter().is_some_and(|it| it.has(function))
             }
-            (_, Some(Versions::Named(name))) => self.functions.versioner(name).is_none(),
+            (_, Some(Versions::Named(name))) => {
+                self.functions.versioner(name, &self.table).is_none()
+            }
             _ => self.calls_program && self.resolver().is_none(),
         }
     }
@@ -202,9 +201,9 @@ impl Judge {
     /// Returns the decision of the resolver. The resolver is called twice. If the answers differ,
     /// it is not deterministic, and the key stays undecided.
     fn resolved(&self, name: &str, key: &[u8], siblings: &[EntryRef<'_>]) -> Verdict {
-        let Some(resolver) = self.functions.resolver(name, &self.codec) else {
+        let Some(resolver) = self.functions.resolver(name, &self.table) else {
             return Verdict::Undecided(format!(
-                "no resolver {name:?} is registered on this node; register it with the builder"
+                "no resolver {name:?} is registered on this node; open the table with it"
             ));
         };
         let shown: Vec<Sibling<'_>> = siblings.iter().map(sibling).collect();

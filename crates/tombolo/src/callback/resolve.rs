@@ -2,7 +2,6 @@
 //! of a value.
 
 use crate::callback::tasks::Tasks;
-use crate::codec::Codec;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,30 +14,37 @@ pub use tombolo_store::{Resolution, Resolver, Sibling};
 /// Returns the version of a value, or `None` if it has none.
 pub(crate) type Versioner = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
 
-/// Creates the resolver of a table. A resolver of typed values needs the table's codec.
-pub(crate) type ResolverFor = Box<dyn Fn(&Codec) -> Arc<dyn Resolver> + Send + Sync>;
+/// The name of a function, and the table whose definition has brought it.
+type Name = (String, Option<String>);
+
+/// Returns the table's own function of that name, or else the one for all tables.
+fn find<F: Clone>(all: &RwLock<BTreeMap<Name, F>>, name: &str, table: &str) -> Option<F> {
+    let all = all.read();
+    let get = |table: Option<&str>| all.get(&(name.to_owned(), table.map(str::to_owned)));
+    get(Some(table)).or_else(|| get(None)).cloned()
+}
 
 /// The functions that the program registered, by name.
 #[derive(Default)]
 pub(crate) struct Functions {
     /// Running calls of these functions, and their faults.
     pub(crate) tasks: Arc<Tasks>,
-    resolvers: RwLock<BTreeMap<String, ResolverFor>>,
-    versioners: RwLock<BTreeMap<String, Versioner>>,
+    resolvers: RwLock<BTreeMap<Name, Arc<dyn Resolver>>>,
+    versioners: RwLock<BTreeMap<Name, Versioner>>,
     interpreter: RwLock<Option<Arc<dyn Interpreter>>>,
 }
 
 impl Functions {
-    pub(crate) fn add_resolver(&self, name: &str, resolver: ResolverFor) {
-        self.resolvers.write().insert(name.to_owned(), resolver);
+    pub(crate) fn add_resolver(&self, name: &str, table: Option<&str>, it: Arc<dyn Resolver>) {
+        self.resolvers.write().insert((name.to_owned(), table.map(str::to_owned)), it);
     }
 
-    pub(crate) fn add_versioner(&self, name: &str, versioner: Versioner) {
-        self.versioners.write().insert(name.to_owned(), versioner);
+    pub(crate) fn add_versioner(&self, name: &str, table: &str, versioner: Versioner) {
+        self.versioners.write().insert((name.to_owned(), Some(table.to_owned())), versioner);
     }
 
-    pub(crate) fn resolver(&self, name: &str, table: &Codec) -> Option<Arc<dyn Resolver>> {
-        self.resolvers.read().get(name).map(|make| make(table))
+    pub(crate) fn resolver(&self, name: &str, table: &str) -> Option<Arc<dyn Resolver>> {
+        find(&self.resolvers, name, table)
     }
 
     pub(crate) fn set_interpreter(&self, interpreter: Arc<dyn Interpreter>) {
@@ -49,13 +55,13 @@ impl Functions {
         self.interpreter.read().clone()
     }
 
-    /// The names of all resolvers and version functions.
+    /// The names of all resolvers.
     pub(crate) fn names(&self) -> Vec<String> {
-        self.resolvers.read().keys().chain(self.versioners.read().keys()).cloned().collect()
+        self.resolvers.read().keys().map(|(name, _)| name.clone()).collect()
     }
 
-    pub(crate) fn versioner(&self, name: &str) -> Option<Versioner> {
-        self.versioners.read().get(name).cloned()
+    pub(crate) fn versioner(&self, name: &str, table: &str) -> Option<Versioner> {
+        find(&self.versioners, name, table)
     }
 }
 

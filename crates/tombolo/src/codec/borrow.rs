@@ -14,7 +14,7 @@ use std::sync::Arc;
 ///
 /// ```compile_fail
 /// # async fn insert(node: tombolo::Node) {
-/// let tokens = node.table::<String, [u8; 4]>("tokens").await.unwrap();
+/// let tokens = node.open::<tombolo::Table<String, [u8; 4]>>("tokens").await.unwrap();
 /// let token: &[u8] = &[1, 2, 3];
 /// tokens.insert("ada", token).await.unwrap(); // not an array of four
 /// # }
@@ -31,7 +31,7 @@ use std::sync::Arc;
 ///
 /// impl tombolo::EncodesAs<str> for User {}
 ///
-/// let ages = node.table::<User, u32>("ages").await?;
+/// let ages = node.open::<tombolo::Table<User, u32>>("ages").await?;
 /// ages.insert("ada", &36).await?;
 /// assert_eq!(ages.get("ada")?, Some(36));
 /// # Ok(())

@@ -23,7 +23,7 @@ use std::marker::PhantomData;
 /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
 /// use tombolo::Compact;
 ///
-/// let places = node.table::<String, Compact<(f32, f32)>>("places").await?;
+/// let places = node.open::<tombolo::Table<String, Compact<(f32, f32)>>>("places").await?;
 /// places.insert("ada", &Compact((51.5, -0.1))).await?;
 /// assert_eq!(places.get("ada")?, Some(Compact((51.5, -0.1))));
 /// # Ok(())

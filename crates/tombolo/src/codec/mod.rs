@@ -29,7 +29,7 @@ use std::cell::Cell;
 use std::fmt::Display;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
-use tombolo_core::Kind;
+use tombolo_core::{Encoding, Kind};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
 /// allocations.
@@ -60,6 +60,8 @@ where
 pub(crate) struct Codec {
     table: Arc<str>,
     kind: Kind,
+    /// True in a table of bytes, which has the [`plain`] forms instead.
+    is_plain: bool,
     /// Set once a key has passed the round-trip check.
     is_key_tried: OnceLock<()>,
     /// Set once a value has passed the round-trip check.
@@ -71,7 +73,11 @@ impl Codec {
         // An `AtomicBool` would do, but cannot be cloned with the codec.
         let is_key_tried = OnceLock::new();
         let is_value_tried = OnceLock::new();
-        Codec { table: table.into(), kind, is_key_tried, is_value_tried }
+        Codec { table: table.into(), kind, is_plain: false, is_key_tried, is_value_tried }
+    }
+
+    pub(crate) fn with_encoding(self, encoding: Encoding) -> Codec {
+        Codec { is_plain: encoding == Encoding::Bytes, ..self }
     }
 
     pub(crate) fn is_ordered(&self) -> bool {
@@ -111,6 +117,13 @@ impl Codec {
     where
         P: Serialize + ?Sized,
     {
+        if self.is_plain {
+            // Only text has prefixes there: JSON does not sort like its value.
+            let Ok(serde_json::Value::String(text)) = serde_json::to_value(part) else {
+                return Err(EncodeError::new("key", "a table of bytes has prefixes only of text"));
+            };
+            return Ok(text.into_bytes());
+        }
         // A prefix need not decode as a whole key, so it gets no round-trip check.
         key::encode_prefix(part).map_err(|cause| EncodeError::new("key", cause))
     }
@@ -130,6 +143,9 @@ impl Codec {
         K: Serialize + DeserializeOwned,
         Q: Serialize + ?Sized,
     {
+        if self.is_plain {
+            return add_plain::<K, Q>(out, key);
+        }
         let start = out.len();
         let Encoded { bytes, is_doubtful } = self.encode_key(out, key)?;
         if is_doubtful || cfg!(debug_assertions) || self.is_key_tried.get().is_none() {
@@ -144,6 +160,9 @@ impl Codec {
         V: DeserializeOwned,
         W: Serialize + ?Sized,
     {
+        if self.is_plain {
+            return add_plain::<V, W>(out, value);
+        }
         let start = out.len();
         let encoded = msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause));
         let Encoded { mut bytes, is_doubtful } = encoded?;
@@ -239,8 +258,7 @@ impl Codec {
         &self,
         bytes: &[u8],
     ) -> Result<K, DecodeError> {
-        let decoded = if self.is_ordered() { key::decode(bytes) } else { msgpack::decode(bytes) };
-        decoded.map_err(|cause| self.error(bytes, &[], cause))
+        decode_key(bytes, self.key_form()).map_err(|cause| self.error(bytes, &[], cause))
     }
 
     /// Decodes the value that `key` holds.
@@ -250,7 +268,8 @@ impl Codec {
         key: &[u8],
         bytes: &'v [u8],
     ) -> Result<V, DecodeError> {
-        decode_value(bytes).map_err(|cause| self.error(key, bytes, cause))
+        let decoded = if self.is_plain { plain::decode(bytes) } else { decode_value(bytes) };
+        decoded.map_err(|cause| self.error(key, bytes, cause))
     }
 
     pub(crate) fn pair<K: Serialize + DeserializeOwned, V: DeserializeOwned>(
@@ -270,9 +289,25 @@ impl Codec {
 
     #[cold]
     pub(crate) fn error(&self, key: &[u8], value: &[u8], cause: impl Display) -> DecodeError {
-        let form = if self.is_ordered() { KeyForm::Ordered } else { KeyForm::MessagePack };
-        DecodeError::new(&self.table, (key, form), value, cause)
+        DecodeError::new(&self.table, (key, self.key_form()), value, cause)
     }
+
+    fn key_form(&self) -> KeyForm {
+        match self.is_ordered() {
+            _ if self.is_plain => KeyForm::Plain,
+            true => KeyForm::Ordered,
+            false => KeyForm::MessagePack,
+        }
+    }
+}
+
+#[cold]
+fn add_plain<T: DeserializeOwned, B>(mut out: Vec<u8>, value: &B) -> Result<Vec<u8>, EncodeError>
+where
+    B: Serialize + ?Sized,
+{
+    out.extend_from_slice(&plain::encode::<T, B>(value)?);
+    Ok(out)
 }
 
 impl DecodeError {
@@ -303,7 +338,7 @@ impl DecodeError {
     /// Returns the key of the record. `None` if the key itself is not a `K`. In a
     /// [`Database`](crate::Database) it is the key of the handle.
     pub fn key<K: Serialize + DeserializeOwned>(&self) -> Option<K> {
-        decode_key(&self.0.key, self.0.form)
+        decode_key(&self.0.key, self.0.form).ok()
     }
 
     /// Returns the value as another type, such as `serde_json::Value`. `None` if it is no `V`
@@ -316,18 +351,19 @@ impl DecodeError {
     }
 }
 
-fn decode_key<K: Serialize + DeserializeOwned>(bytes: &[u8], form: KeyForm) -> Option<K> {
+fn decode_key<K: Serialize + DeserializeOwned>(
+    bytes: &[u8],
+    form: KeyForm,
+) -> Result<K, serde::de::value::Error> {
     match form {
-        KeyForm::MessagePack => msgpack::decode(bytes).ok(),
-        KeyForm::Ordered => key::decode(bytes).ok(),
-        KeyForm::Plain => plain::decode(bytes).ok(),
+        KeyForm::MessagePack => msgpack::decode(bytes),
+        KeyForm::Ordered => key::decode(bytes),
+        KeyForm::Plain => plain::decode(bytes),
     }
 }
 
 /// Leaves out the records that cannot be decoded, and logs the first of them.
-pub(crate) fn readable<T>(
-    records: impl Iterator<Item = Result<T, DecodeError>>,
-) -> impl Iterator<Item = T> {
+fn readable<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> impl Iterator<Item = T> {
     let mut is_logged = false;
     records.filter_map(move |record| {
         if let Err(error) = &record

@@ -5,9 +5,9 @@
 
 use super::EncodeError;
 use super::msgpack::{self, read::Item, read::Reader};
-use serde::de::value::Error;
+use serde::de::value::{Error, SeqDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, SeqAccess, Visitor};
-use serde::{Serialize, forward_to_deserialize_any};
+use serde::{Deserialize, Serialize, forward_to_deserialize_any};
 use std::fmt;
 use std::ops::Deref;
 
@@ -56,24 +56,17 @@ where
     Ok(bytes)
 }
 
-/// Returns the first of `stored` that encodes `value`, or else the encoding of `value`. The two can
-/// differ in the order of a hash map, or in the fields of another version of the program.
-pub(crate) fn encode_like<T, B>(
-    value: &B,
+/// Returns the first of `stored` that encodes the same value as `bytes`, or else `bytes`. The two
+/// can differ in the order of a hash map, or in the fields of another version of the program.
+pub(crate) fn stored_like<T: Serialize + DeserializeOwned>(
+    bytes: Box<[u8]>,
     mut stored: impl Iterator<Item: Deref<Target = [u8]>>,
-) -> Result<Box<[u8]>, EncodeError>
-where
-    T: Serialize + DeserializeOwned,
-    B: Serialize + ?Sized,
-{
-    let bytes = encode::<T, B>(value)?;
+) -> Box<[u8]> {
+    let again = |it: &[u8]| packed(&decode::<T>(it).ok()?);
     let is_compound = form::<T>() == Form::Json && matches!(bytes.first(), Some(b'{' | b'['));
-    let Some(wanted) = packed(value).filter(|_| is_compound) else { return Ok(bytes) };
-    let is_same =
-        |it: &[u8]| Some(msgpack::same::is_same(&packed(&decode::<T>(it).ok()?)?, &wanted));
-    Ok(stored
-        .find(|it| it[..] == *bytes || is_same(it) == Some(true))
-        .map_or(bytes, |it| (*it).into()))
+    let Some(wanted) = is_compound.then(|| again(&bytes)).flatten() else { return bytes };
+    let is_same = |it: &[u8]| again(it).is_some_and(|it| msgpack::same::is_same(&it, &wanted));
+    stored.find(|it| it[..] == *bytes || is_same(it)).map_or(bytes, |it| (*it).into())
 }
 
 fn packed(value: &(impl Serialize + ?Sized)) -> Option<Vec<u8>> {
@@ -81,17 +74,51 @@ fn packed(value: &(impl Serialize + ?Sized)) -> Option<Vec<u8>> {
 }
 
 /// Decodes a value.
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
-    let marker = match form::<T>() {
-        Form::Byte | Form::Json => return serde_json::from_slice(bytes).map_err(de::Error::custom),
-        Form::Text => rmp::Marker::Str32,
-        Form::Bytes => rmp::Marker::Bin32,
-    };
-    msgpack::decode(&[&[marker.to_u8()][..], &(bytes.len() as u32).to_be_bytes(), bytes].concat())
+pub(crate) fn decode<'v, T: Deserialize<'v>>(bytes: &'v [u8]) -> Result<T, Error> {
+    match form::<T>() {
+        Form::Byte | Form::Json => serde_json::from_slice(bytes).map_err(de::Error::custom),
+        Form::Text | Form::Bytes => T::deserialize(Verbatim(bytes)),
+    }
 }
 
-fn form<T: DeserializeOwned>() -> Form {
+fn form<'v, T: Deserialize<'v>>() -> Form {
     T::deserialize(Probe).err().unwrap_or(Form::Json)
+}
+
+/// Text or bytes, for a type that has asked [`Probe`] for these.
+struct Verbatim<'v>(&'v [u8]);
+
+impl<'de> Deserializer<'de> for Verbatim<'de> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_borrowed_str(str::from_utf8(self.0).map_err(de::Error::custom)?)
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_borrowed_bytes(self.0)
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        SeqDeserializer::new(self.0.iter().copied()).deserialize_any(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string option unit unit_struct
+        tuple tuple_struct map struct enum identifier ignored_any
+    }
 }
 
 /// A deserializer whose error tells what a type has asked for.
@@ -166,7 +193,6 @@ impl<'de> Deserializer<'de> for Element {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde::Deserialize;
     use serde_json::json;
 
     fn is<T: Serialize + DeserializeOwned + PartialEq + fmt::Debug>(value: T, bytes: &[u8]) {

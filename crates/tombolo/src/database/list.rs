@@ -1,13 +1,16 @@
 //! Lists.
 
-use super::place::{Place, handle, ranks};
+use super::place::{Place, expiring, flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
 use crate::model::error::{ReadError, WriteError};
+use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::RangeBounds;
 use std::time::Duration;
-use tombolo_data::{AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Order, Transaction};
+use tombolo_data::{
+    AtomicOp, AtomicResult, CollectionType, Edit, End, Member, Members, Order, Transaction,
+};
 
 handle! {
     /// A list, which can serve as a queue. After a split, the elements of both sides are kept.
@@ -23,10 +26,10 @@ handle! {
     List<T>
 }
 
-impl<T: DeserializeOwned> List<T> {
+impl<T: DeserializeOwned, S: Source> List<T, S> {
     /// Returns the number of elements, which is kept, not counted.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(CollectionType::List)?.len())
+        Ok(self.place.members(&self.source, CollectionType::List)?.len())
     }
 
     /// Returns true if there are no elements.
@@ -36,57 +39,63 @@ impl<T: DeserializeOwned> List<T> {
 
     /// Returns the elements with these indexes. Indexes beyond the end are left out.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<T>, ReadError> {
-        let elements = self.place.members(CollectionType::List)?;
+        let elements = self.place.members(&self.source, CollectionType::List)?;
         let found = elements.range(ranks(bounds, elements.len()));
         found.map(|element| Ok(self.place.decode(element.value())?)).collect()
     }
+}
 
+impl<T: DeserializeOwned + 'static> List<T> {
     /// Appends an element. Returns the new length.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "rpush")]
-    pub async fn push_back<B>(&self, element: &B) -> Result<usize, WriteError>
+    pub fn push_back<B>(&self, element: &B) -> Write<'static, usize>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit(Edit::Push(End::Right, plain::encode::<T, _>(element)?)).await
+        let push = plain::encode::<T, _>(element).map(|it| Edit::Push(End::Right, it));
+        self.place.edit("push_back", push, number)
     }
 
     /// Prepends an element. Returns the new length.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "lpush")]
-    pub async fn push_front<B>(&self, element: &B) -> Result<usize, WriteError>
+    pub fn push_front<B>(&self, element: &B) -> Write<'static, usize>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit(Edit::Push(End::Left, plain::encode::<T, _>(element)?)).await
+        let push = plain::encode::<T, _>(element).map(|it| Edit::Push(End::Left, it));
+        self.place.edit("push_front", push, number)
     }
 
-    /// Removes the first element that equals `element`, as [`Table::compare_and_set`](crate::Table)
-    /// compares them. Returns true if there was one. Takes time in proportion to its index.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
+    /// Removes the first element that equals `element`, whatever the order of its maps.
+    /// Returns true if there was one. Takes time in proportion to its index.
     #[doc(alias = "lrem")]
-    pub async fn remove<B>(&self, element: &B) -> Result<bool, WriteError>
+    pub fn remove<B>(&self, element: &B) -> Write<'static, bool>
     where
         T: EncodesAs<B> + Serialize,
         B: Serialize + ?Sized,
     {
-        let read = |at: &mut Transaction<'_>| at.members(&self.place.key, CollectionType::List);
-        let elements = self.place.raw.look_latest(self.place.timeout, read).await??;
-        let bytes = plain::encode_like::<T, _>(element, elements.iter().map(Member::into_value))?;
-        let remove = self.place.op(Edit::RemoveElement(bytes));
-        let result = self.place.apply(Order::Leader, &[remove]).await?;
-        Ok(matches!(result, AtomicResult::Done(Some(count)) if *count == *b"1"))
+        let read =
+            |place: &Place, at: &mut Transaction<'_>| at.members(&place.key, CollectionType::List);
+        let ops = |place: &Place, bytes, elements: Members, options: Options| {
+            let stored = plain::stored_like::<T>(bytes, elements.iter().map(Member::into_value));
+            expiring(place.op(Edit::RemoveElement(stored)), options.expiry)
+        };
+        self.place.call("remove").write(
+            (self.place.clone(), plain::encode::<T, _>(element)),
+            move |(place, bytes), options| async move {
+                let elements = place.raw.look_latest(options.timeout, |at| read(&place, at));
+                let ops = ops(&place, bytes?, elements.await??, options);
+                let (_, result) = options.operate(&place.raw, &ops, Order::Leader).await?;
+                flag(&place, result.ok_or(WriteError::Lost)?)
+            },
+            move |(place, bytes), options, within| {
+                let elements = within.look(&place.raw, &place.key, |at| read(&place, at))?;
+                let ops = ops(&place, bytes?, elements, options);
+                flag(&place, within.apply(&place.raw, &ops, options)?.ok_or(WriteError::Lost)?)
+            },
+        )
     }
 
     /// Removes the first element and returns it. `None` if the list is empty.
@@ -95,8 +104,8 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "lpop")]
-    pub async fn pop_front(&self) -> Result<Option<T>, WriteError> {
-        self.pop(End::Left).await
+    pub fn pop_front(&self) -> Write<'static, Option<T>> {
+        self.take("pop_front", Edit::Pop(End::Left), None)
     }
 
     /// Removes the last element and returns it. `None` if the list is empty.
@@ -105,8 +114,8 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "rpop")]
-    pub async fn pop_back(&self) -> Result<Option<T>, WriteError> {
-        self.pop(End::Right).await
+    pub fn pop_back(&self) -> Write<'static, Option<T>> {
+        self.take("pop_back", Edit::Pop(End::Right), None)
     }
 
     /// Moves the first element to the back of `other` in one step, and returns it.
@@ -119,12 +128,8 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
     #[doc(alias = "lmove")]
-    pub async fn move_front_to(&self, other: &List<T>) -> Result<Option<T>, WriteError> {
-        assert_eq!(self.place.raw.name(), other.place.raw.name(), "a move stays in one database");
-        let moving = self.place.op(Edit::MoveTo(other.place.key[..].into()));
-        let ops: Vec<AtomicOp> = [moving].into_iter().chain(other.place.expiring()).collect();
-        let Place { raw, ack, timeout, .. } = &self.place;
-        self.element(raw.first_result(&ops, *ack, *timeout).await?)
+    pub fn move_front_to(&self, other: &List<T>) -> Write<'static, Option<T>> {
+        self.take("move_front_to", self.moving(other), None)
     }
 
     /// Does the same as [`List::pop_front`], but waits for an element, from any node, for at most
@@ -137,8 +142,8 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// A dropped call [puts its element back](crate#dropping-a-future), at the same end.
     #[doc(alias = "blpop")]
-    pub async fn wait_pop_front(&self, limit: Duration) -> Result<Option<T>, WriteError> {
-        self.wait(limit, || self.pop_front()).await
+    pub fn wait_pop_front(&self, limit: Duration) -> Write<'static, Option<T>> {
+        self.take("wait_pop_front", Edit::Pop(End::Left), Some(limit))
     }
 
     /// Does the same as [`List::move_front_to`], and waits as [`List::wait_pop_front`] does.
@@ -147,37 +152,55 @@ impl<T: DeserializeOwned> List<T> {
     ///
     /// A dropped call leaves the element in exactly one of the two lists. So look into `other` too.
     #[doc(alias = "blmove")]
-    pub async fn wait_move_front_to(
+    pub fn wait_move_front_to(
         &self,
         other: &List<T>,
         limit: Duration,
-    ) -> Result<Option<T>, WriteError> {
-        self.wait(limit, || self.move_front_to(other)).await
+    ) -> Write<'static, Option<T>> {
+        self.take("wait_move_front_to", self.moving(other), Some(limit))
     }
 
-    async fn pop(&self, end: End) -> Result<Option<T>, WriteError> {
-        let Place { raw, ack, timeout, .. } = &self.place;
-        let pop = self.place.op(Edit::Pop(end));
-        self.element(match raw.inherit(&pop).await {
-            None => raw.take([pop].into(), *ack, *timeout).await?,
-            inherited => AtomicResult::Done(inherited),
+    fn moving(&self, other: &List<T>) -> Edit {
+        assert_eq!(self.place.raw.name(), other.place.raw.name(), "a move stays in one database");
+        Edit::MoveTo(other.place.key[..].into())
+    }
+
+    /// Returns the write that pops or moves an element, and waits for one for `limit`.
+    fn take(
+        &self,
+        call: &'static str,
+        edit: Edit,
+        limit: Option<Duration>,
+    ) -> Write<'static, Option<T>> {
+        let op = Ok(self.place.op(edit));
+        self.place.write(call, op, element, move |place, ops, options| async move {
+            let attempt = || take(&place, &ops, options);
+            let is_here = || place.raw.look(|at| at.exists(&place.key));
+            let taken = match limit {
+                None => attempt().await?,
+                Some(limit) => place.wait(limit, Some(b""), is_here, attempt).await?,
+            };
+            element(&place, AtomicResult::Done(taken))
         })
     }
+}
 
-    fn element(&self, result: AtomicResult) -> Result<Option<T>, WriteError> {
-        let AtomicResult::Done(Some(bytes)) = result else { return Ok(None) };
-        self.place.decode(&bytes).map(Some).map_err(WriteError::Popped)
-    }
+async fn take(
+    Place { raw, .. }: &Place,
+    ops: &[AtomicOp],
+    Options { ack, timeout, .. }: Options,
+) -> Result<Option<Box<[u8]>>, WriteError> {
+    let result = if let Edit::MoveTo(_) = ops[0].edit {
+        raw.first_result(ops, ack, timeout).await?
+    } else if let Some(inherited) = raw.inherit(&ops[0]).await {
+        return Ok(Some(inherited));
+    } else {
+        raw.take(ops.into(), ack, timeout).await?
+    };
+    Ok(if let AtomicResult::Done(taken) = result { taken } else { None })
+}
 
-    async fn wait<F>(
-        &self,
-        limit: Duration,
-        attempt: impl Fn() -> F,
-    ) -> Result<Option<T>, WriteError>
-    where
-        F: Future<Output = Result<Option<T>, WriteError>>,
-    {
-        let is_here = || self.place.raw.look(|at| at.exists(&self.place.key));
-        self.place.wait(limit, Some(b""), is_here, attempt).await
-    }
+fn element<T: DeserializeOwned>(place: &Place, of: AtomicResult) -> Result<Option<T>, WriteError> {
+    let AtomicResult::Done(Some(bytes)) = of else { return Ok(None) };
+    place.decode(&bytes).map(Some).map_err(WriteError::Popped)
 }

@@ -4,27 +4,23 @@ use super::place::Place;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
+use crate::table::term::Term;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
-use tombolo_platform::timer::{sleep, timeout_at};
+use tombolo_platform::timer::sleep;
+use tracing::Instrument;
 
 /// Shortest and longest pause between two attempts to get a lock.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-
-/// Shortest and longest lease. Any other is moved to the nearer one.
-const LEASES: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(365 * 24 * 3_600));
 
 /// A lock with a lease; from [`Database::lock`](crate::Database::lock).
 ///
 /// The guard renews the lease while it lives. If its process ends, the lock is free when the lease
 /// is over. A process that stands still for longer than the lease loses the lock.
 ///
-/// In a [strict](crate::Node::database_with) database only the majority gives out the lock, to one
+/// In a [strict](crate::Consistency::Strict) database only the majority gives out the lock, to one
 /// guard at a time. Its [fencing token](LockGuard::fencing_token) stops a holder that stood still.
 ///
 /// In other databases **each island of a split can give out the lock**. There it suits work that
@@ -38,7 +34,7 @@ const LEASES: (Duration, Duration) =
 /// # use std::time::Duration;
 /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
 /// # async fn write_report() {}
-/// let lock = node.database("jobs").await?.lock("report");
+/// let lock = node.open::<tombolo::Database>("jobs").await?.lock("report");
 /// let guard = lock.acquire(Duration::from_secs(10)).await?;
 /// tokio::select! {
 ///     () = write_report() => {}
@@ -69,13 +65,12 @@ impl Lock {
     /// A dropped call releases the lock, if it has taken it.
     pub async fn try_acquire(&self, lease: Duration) -> Result<Option<LockGuard>, WriteError> {
         static GUARDS: AtomicU64 = AtomicU64::new(0);
-        let lease = lease.clamp(LEASES.0, LEASES.1);
+        let lease = Term::allowed(lease);
         let engine = self.place.raw.engine();
         let token = format!("{} {}", engine.me(), GUARDS.fetch_add(1, Ordering::Relaxed));
         let holder = Holder { place: self.place.clone(), token: token.into_bytes().into() };
-        let (renewed, until) = watch::channel(Instant::now() + lease);
-        let mut guard =
-            LockGuard { holder: Some(holder.clone()), until, renewing: None, fencing_token: None };
+        let asked = Instant::now();
+        let mut guard = LockGuard { holder: Some(holder.clone()), term: None, fencing_token: None };
         let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::In(lease) };
         let Place { raw, ack, timeout, .. } = &self.place;
         let take = [AtomicOp { expect: Expect::Absent, ..self.place.op(put) }];
@@ -85,7 +80,10 @@ impl Lock {
             return Ok(None);
         }
         guard.fencing_token = acked.receipt.filter(|_| raw.is_strict()).map(|it| it.sequence());
-        guard.renewing = Some(engine.runtime().spawn(holder.renew(lease, renewed)).abort_handle());
+        // A slow node that neither leads nor holds the lock must not delay a renewal.
+        let renewer = Holder { place: Place { ack: Ack::Local, ..holder.place }, ..holder };
+        let renew = move || renewer.clone().edit(Edit::Expire(Expiry::In(lease)));
+        guard.term = Some(Term::keep(raw, asked, lease, renew));
         Ok(Some(guard).filter(LockGuard::is_held))
     }
 
@@ -101,6 +99,11 @@ impl Lock {
     ///
     /// A dropped call releases the lock, if it has taken it.
     pub async fn acquire(&self, lease: Duration) -> Result<LockGuard, WriteError> {
+        let span = tracing::debug_span!("acquire", table = self.place.raw.name());
+        self.wait_for(lease).instrument(span).await
+    }
+
+    async fn wait_for(&self, lease: Duration) -> Result<LockGuard, WriteError> {
         let Place { raw, key, .. } = &self.place;
         let mut pause = PAUSES.0;
         loop {
@@ -127,30 +130,12 @@ struct Holder {
 }
 
 impl Holder {
-    async fn edit(&self, edit: Edit) -> Result<bool, WriteError> {
-        self.place.edit_if(Order::Leader, Expect::Value(self.token.clone()), edit).await
-    }
-
-    /// Renews the lease until that fails for good. `until` has its end, and closes then.
-    async fn renew(mut self, lease: Duration, until: watch::Sender<Instant>) {
-        // A slow node that neither leads nor holds the lock must not delay a renewal.
-        self.place.ack = Ack::Local;
-        loop {
-            let end = *until.borrow();
-            let renewed = timeout_at(end, async {
-                sleep(end.saturating_duration_since(Instant::now() + lease * 2 / 3)).await;
-                loop {
-                    let asked = Instant::now();
-                    match self.edit(Edit::Expire(Expiry::In(lease))).await {
-                        Ok(is_held) => return is_held.then_some(asked + lease),
-                        Err(WriteError::Stopped | WriteError::Withdrawn) => return None,
-                        Err(_) => sleep(PAUSES.1).await,
-                    }
-                }
-            });
-            let Ok(Some(end)) = renewed.await else { return };
-            until.send_replace(end);
-        }
+    /// Makes a change if the guard holds the lock. Returns false if it does not.
+    async fn edit(self, edit: Edit) -> Result<bool, WriteError> {
+        let Place { raw, ack, timeout, .. } = &self.place;
+        let ops = [AtomicOp { expect: Expect::Value(self.token), ..self.place.op(edit) }];
+        let (_, results) = raw.operate(&ops, Order::Leader, *ack, *timeout).await?;
+        Ok(matches!(results[..], [AtomicResult::Done(_)]))
     }
 }
 
@@ -160,9 +145,8 @@ impl Holder {
 pub struct LockGuard {
     /// `None` once there is nothing to release.
     holder: Option<Holder>,
-    /// The end of the lease. The sender is dropped when the lock is lost.
-    until: watch::Receiver<Instant>,
-    renewing: Option<AbortHandle>,
+    /// `None` while the lock is asked for, or released.
+    term: Option<Term>,
     fencing_token: Option<u64>,
 }
 
@@ -172,7 +156,7 @@ impl LockGuard {
     /// Returns true unless the lease has run out by this machine's clock, or a renewal has found
     /// that the lock was taken away.
     pub fn is_held(&self) -> bool {
-        self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
+        self.term.as_ref().is_some_and(Term::lasts)
     }
 
     /// Returns a number that is greater than that of every earlier guard of this lock, on any node.
@@ -191,12 +175,8 @@ impl LockGuard {
     ///
     /// A dropped call changes nothing.
     pub async fn lost(&self) {
-        let mut until = self.until.clone();
-        loop {
-            let end = *until.borrow_and_update();
-            if !matches!(timeout_at(end, until.changed()).await, Ok(Ok(()))) {
-                return;
-            }
+        if let Some(term) = &self.term {
+            term.ended().await;
         }
     }
 
@@ -210,9 +190,9 @@ impl LockGuard {
     ///
     /// The lock is also released if the call is dropped.
     pub async fn release(mut self) -> Result<bool, WriteError> {
-        self.renewing.iter().for_each(AbortHandle::abort);
+        self.term = None;
         let Some(holder) = &self.holder else { return Ok(false) };
-        let released = holder.edit(Edit::Delete).await;
+        let released = holder.clone().edit(Edit::Delete).await;
         self.holder = None;
         released
     }
@@ -220,11 +200,11 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        self.renewing.iter().for_each(AbortHandle::abort);
+        self.term = None;
         if let Some(holder) = self.holder.take() {
             let runtime = holder.place.raw.engine().runtime().clone();
             // If the release fails, the lease ends by itself.
-            runtime.spawn(async move { holder.edit(Edit::Delete).await });
+            runtime.spawn(holder.edit(Edit::Delete));
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Maps.
 
-use super::place::handle;
+use super::place::{flag, handle, number};
 use crate::codec::{EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::model::error::ReadError;
+use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tombolo_data::CollectionType::Hash;
@@ -16,14 +17,14 @@ handle! {
     Map<K, V>
 }
 
-impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
+impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
     /// Returns the value under `name`.
     pub fn get<Q>(&self, name: &Q) -> Result<Option<V>, ReadError>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let fields = self.place.members(Hash)?;
+        let fields = self.place.members(&self.source, Hash)?;
         let field = fields.get(&plain::encode::<K, _>(name)?);
         Ok(field.map(|field| self.place.decode(field.value())).transpose()?)
     }
@@ -34,12 +35,12 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        Ok(self.place.members(Hash)?.get(&plain::encode::<K, _>(name)?).is_some())
+        Ok(self.place.members(&self.source, Hash)?.get(&plain::encode::<K, _>(name)?).is_some())
     }
 
     /// Returns the number of names, which is kept, not counted.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(Hash)?.len())
+        Ok(self.place.members(&self.source, Hash)?.len())
     }
 
     /// Returns true if there are no names.
@@ -51,51 +52,43 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     pub fn to_vec(&self) -> Result<Vec<(K, V)>, ReadError> {
         let place = &self.place;
         let decode = |it: Member<'_>| Ok((place.decode(it.name())?, place.decode(it.value())?));
-        place.members(Hash)?.iter().map(decode).collect()
+        place.members(&self.source, Hash)?.iter().map(decode).collect()
     }
+}
 
+impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
     /// Writes a value. Returns true if the name is new.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn insert<Q, W>(&self, name: &Q, value: &W) -> Result<bool, WriteError>
+    pub fn insert<Q, W>(&self, name: &Q, value: &W) -> Write<'static, bool>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
         V: EncodesAs<W>,
         W: Serialize + ?Sized,
     {
-        let put = Edit::PutField(plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?);
-        self.place.flag(put).await
+        let put =
+            || Ok(Edit::PutField(plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?));
+        self.place.edit("insert", put(), flag)
     }
 
     /// Removes a name. Returns true if it was there.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn remove<Q>(&self, name: &Q) -> Result<bool, WriteError>
+    pub fn remove<Q>(&self, name: &Q) -> Write<'static, bool>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.place.flag(Edit::RemoveField(plain::encode::<K, _>(name)?)).await
+        self.place.edit("remove", plain::encode::<K, _>(name).map(Edit::RemoveField), flag)
     }
 }
 
 impl<K: DeserializeOwned> Map<K, i64> {
     /// Adds to the number under `name`, which is 0 if there is none. Returns the sum, as
     /// [`Counter::add`](crate::Counter::add) does.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn add<Q>(&self, name: &Q, by: i64) -> Result<i64, WriteError>
+    pub fn add<Q>(&self, name: &Q, by: i64) -> Write<'static, i64>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.place.edit(Edit::AddToField(plain::encode::<K, _>(name)?, by)).await
+        let add = plain::encode::<K, _>(name).map(|name| Edit::AddToField(name, by));
+        self.place.edit("add", add, number)
     }
 }

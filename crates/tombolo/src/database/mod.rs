@@ -9,7 +9,6 @@ mod place;
 mod set;
 mod sorted_set;
 mod stream;
-mod transaction;
 mod value;
 
 pub use counter::Counter;
@@ -19,13 +18,13 @@ pub use map::Map;
 pub use set::Set;
 pub use sorted_set::SortedSet;
 pub use stream::Stream;
-pub use transaction::{DatabaseTransaction, Within};
 pub use value::Value;
 
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
+use crate::typed::{Call, Options, Transaction, Write};
 use place::Place;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ use std::time::Duration;
 /// its node had seen. A key that got two types keeps one of them: the other is in the conflict
 /// ledger.
 ///
-/// A [strict](crate::Node::database_with) database has no such merges: only the majority goes on in
+/// A [strict](crate::Consistency::Strict) database has no such merges: only the majority goes on in
 /// a split. Its reads are local too, and may be stale, unless they follow [`Database::latest`].
 ///
 /// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
@@ -49,15 +48,15 @@ use std::time::Duration;
 /// with a [`ReadError`](crate::ReadError) if the key holds other types. Writes wait until the nodes
 /// that [`Database::with_ack`] names have them, and fail with a [`WriteError`].
 ///
-/// Created by [`Node::database`](crate::Node::database). Cloning is cheap.
+/// Created by [`Node::open`](crate::Node::open). Cloning is cheap.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = tombolo::Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-/// let shop = node.database("shop").await?;
+/// let shop = node.open::<tombolo::Database>("shop").await?;
 /// let minute = std::time::Duration::from_secs(60);
-/// let is_allowed = shop.counter("requests:ada").with_ttl(minute).add(1).await? <= 10;
+/// let is_allowed = shop.counter("requests:ada").add(1).ttl(minute).keep_ttl().await? <= 10;
 /// # assert!(is_allowed);
 /// let cart = shop.map::<String, i64>("cart:ada");
 /// cart.insert("apples", &3).await?;
@@ -88,7 +87,8 @@ impl Database {
     }
 
     /// Returns the underlying table of bytes.
-    pub fn raw(&self) -> &RawTable {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn raw(&self) -> &RawTable {
         &self.raw
     }
 
@@ -156,13 +156,49 @@ impl Database {
 
     /// Removes whatever `key` holds. Returns true if it held something. Concurrent additions by
     /// other nodes survive.
+    #[doc(alias = "delete")]
+    pub fn remove(&self, key: impl AsRef<[u8]>) -> Write<'static, bool> {
+        self.place(key).clear("remove")
+    }
+
+    /// Reads and changes several keys in one step, as
+    /// [`Table::transaction`](crate::Table::transaction) does. `run` is called again if a key that
+    /// it read has changed, so it must have no other effects. In a split each island has a leader
+    /// of its own.
+    ///
+    /// # Errors
+    ///
+    /// The error of `run`, after which nothing is written, or a [`WriteError`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    /// let shop: tombolo::Database = node.open("shop").await?;
+    /// let (stock, orders) = (shop.counter("stock"), shop.list::<String>("orders"));
+    /// stock.insert(1).await?;
+    /// let ordered = shop.transaction(|t| {
+    ///     let has_one = t.read(&stock).get()? > 0;
+    ///     if has_one {
+    ///         t.write(stock.add(-1))?;
+    ///         t.write(orders.push_back("ada"))?;
+    ///     }
+    ///     Ok::<_, tombolo::WriteError>(has_one)
+    /// });
+    /// assert!(ordered.await?);
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes its write as a whole, or not at all.
-    #[doc(alias = "delete")]
-    pub async fn remove(&self, key: impl AsRef<[u8]>) -> Result<bool, WriteError> {
-        self.place(key).clear().await
+    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
+    /// removed.
+    pub fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
+        &self,
+        run: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,
+    ) -> Write<'a, R, E> {
+        Call(&self.raw, "transaction", Options::new(self.ack, self.timeout)).transaction(run)
     }
 
     fn place(&self, key: impl AsRef<[u8]>) -> Place {
@@ -171,7 +207,6 @@ impl Database {
             key: key.as_ref().into(),
             ack: self.ack,
             timeout: self.timeout,
-            ttl: None,
         }
     }
 }

@@ -1,10 +1,12 @@
 //! A key of a database, as the handles of the types use it.
 
-use crate::codec::{DecodeError, plain};
+use crate::codec::{DecodeError, EncodeError, plain};
 use crate::model::coding::KeyForm;
+use crate::model::error::WriteError::Lost;
 use crate::model::error::{ReadError, WriteError};
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
+use crate::typed::{Call, Options, Source, Write};
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
@@ -24,8 +26,6 @@ pub(super) struct Place {
     pub(super) key: Vec<u8>,
     pub(super) ack: Ack,
     pub(super) timeout: Duration,
-    /// The time to live that a write gives the key if it has none.
-    pub(super) ttl: Option<Duration>,
 }
 
 /// Returns the ranks in `bounds` that are below `len`.
@@ -43,22 +43,121 @@ pub(super) fn ranks(bounds: impl RangeBounds<usize>, len: usize) -> Range<usize>
     start.min(end)..end
 }
 
+/// The function that makes the output of a write from the result of its operation.
+pub(super) type Output<T> = fn(&Place, AtomicResult) -> Result<T, WriteError>;
+
+/// Returns the number that a change has returned.
+pub(super) fn number<T: DeserializeOwned + Default>(
+    place: &Place,
+    result: AtomicResult,
+) -> Result<T, WriteError> {
+    let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) = result;
+    Ok(result.map(|digits| place.decode(&digits)).transpose()?.unwrap_or_default())
+}
+
+/// Returns true if a change has returned 1.
+pub(super) fn flag(place: &Place, result: AtomicResult) -> Result<bool, WriteError> {
+    Ok(number::<u8>(place, result)? == 1)
+}
+
+/// Returns true if the condition of a change has held.
+pub(super) fn is_done(_: &Place, result: AtomicResult) -> Result<bool, WriteError> {
+    Ok(matches!(result, AtomicResult::Done(_)))
+}
+
+/// Returns an operation, and the one that gives its key an expiry in the same step.
+pub(super) fn expiring(mut op: AtomicOp, expiry: Expiry) -> Vec<AtomicOp> {
+    let key = match &mut op.edit {
+        Edit::Put { expiry: own, .. } | Edit::Expire(own) => {
+            *own = expiry;
+            None
+        }
+        Edit::Delete => None,
+        _ if matches!(expiry, Expiry::Default | Expiry::Keep) => None,
+        Edit::MoveTo(other) => Some(other.to_vec()),
+        _ => Some(op.key.clone()),
+    };
+    [op].into_iter().chain(key.map(|key| AtomicOp::new(key, Edit::Expire(expiry)))).collect()
+}
+
 impl Place {
-    /// Returns the members that readers see now.
-    pub(super) fn members(&self, of: CollectionType) -> Result<Members, ReadError> {
-        self.raw.look(|at| at.members(&self.key, of)).or(Err(ReadError::OtherType))
+    /// Returns the members that `source` shows.
+    pub(super) fn members(
+        &self,
+        source: &impl Source,
+        of: CollectionType,
+    ) -> Result<Members, ReadError> {
+        let found = source.look(&self.raw, &self.key, |at| at.members(&self.key, of));
+        found.or(Err(ReadError::OtherType))
     }
 
-    /// Returns the string that readers see now.
-    pub(super) fn string<T: DeserializeOwned>(&self) -> Result<Option<T>, ReadError> {
+    /// Returns the string that `source` shows.
+    pub(super) fn string<T: DeserializeOwned>(
+        &self,
+        source: &impl Source,
+    ) -> Result<Option<T>, ReadError> {
         let decode = |text: Option<Text<'_>>| text.map(|text| self.decode(text.bytes()));
-        let found = self.raw.look(|at| at.string(&self.key, decode));
+        let found = source.look(&self.raw, &self.key, |at| at.string(&self.key, decode));
         Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
     }
 
-    pub(super) fn remaining(&self) -> Option<Duration> {
-        let expires = self.raw.look(|at| at.value(&self.key, |value| value.expires()))?;
-        Some(self.raw.time_until(expires))
+    pub(super) fn call(&self, name: &'static str) -> Call<'_> {
+        Call(&self.raw, name, Options::new(self.ack, self.timeout))
+    }
+
+    /// Returns the write of a change that any node may make, unless the database is ordered.
+    pub(super) fn edit<T: 'static>(
+        &self,
+        call: &'static str,
+        edit: Result<Edit, EncodeError>,
+        output: Output<T>,
+    ) -> Write<'static, T> {
+        self.edit_if(call, (Order::Table, Expect::Anything), edit, output)
+    }
+
+    /// Returns the write of a change that is made if the key is as expected.
+    pub(super) fn edit_if<T: 'static>(
+        &self,
+        call: &'static str,
+        (order, expect): (Order, Expect),
+        edit: Result<Edit, EncodeError>,
+        output: Output<T>,
+    ) -> Write<'static, T> {
+        let op = edit.map(|edit| AtomicOp { expect, ..self.op(edit) });
+        self.write(call, op, output, move |place, ops, options| async move {
+            output(&place, options.operate(&place.raw, &ops, order).await?.1.ok_or(Lost)?)
+        })
+    }
+
+    /// Returns the write of an operation, which `run` makes unless a transaction does.
+    pub(super) fn write<T: 'static, F>(
+        &self,
+        call: &'static str,
+        op: Result<AtomicOp, EncodeError>,
+        output: Output<T>,
+        run: impl FnOnce(Place, Vec<AtomicOp>, Options) -> F + Send + 'static,
+    ) -> Write<'static, T>
+    where
+        F: Future<Output = Result<T, WriteError>> + Send,
+    {
+        self.call(call).write(
+            (self.clone(), op),
+            |(place, op), it| async move { run(place, expiring(op?, it.expiry), it).await },
+            move |(place, op), options, within| {
+                let result = within.apply(&place.raw, &expiring(op?, options.expiry), options)?;
+                output(&place, result.ok_or(Lost)?)
+            },
+        )
+    }
+
+    pub(super) fn clear(&self, call: &'static str) -> Write<'static, bool> {
+        self.edit_if(call, (Order::Table, Expect::Present), Ok(Edit::Delete), is_done)
+    }
+
+    pub(super) fn touch(&self, ttl: Option<Duration>) -> Write<'static, bool> {
+        let expire = Ok(Edit::Expire(Expiry::Default));
+        let touch = self.edit_if("touch", (Order::Table, Expect::Present), expire, is_done);
+        touch.expiring(ttl.map_or(Expiry::Default, Expiry::In))
     }
 
     pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DecodeError> {
@@ -76,50 +175,6 @@ impl Place {
 
     pub(super) fn op(&self, edit: Edit) -> AtomicOp {
         AtomicOp::new(&self.key[..], edit)
-    }
-
-    /// Returns the operation that gives the key the handle's time to live, if that has one.
-    pub(super) fn expiring(&self) -> Option<AtomicOp> {
-        Some(self.op(Edit::Expire(Expiry::KeepOr(self.ttl?))))
-    }
-
-    /// Executes operations together, and waits for acknowledgements. Returns the first result.
-    pub(super) async fn apply(
-        &self,
-        order: Order,
-        ops: &[AtomicOp],
-    ) -> Result<AtomicResult, WriteError> {
-        let (_, results) = self.raw.operate(ops, order, self.ack, self.timeout).await?;
-        results.into_iter().next().ok_or(WriteError::Lost)
-    }
-
-    /// Makes a change of a counter or a collection, and returns its result.
-    pub(super) async fn edit<T: DeserializeOwned>(&self, edit: Edit) -> Result<T, WriteError> {
-        Ok(self.decode(&self.change(edit).await?.unwrap_or_default())?)
-    }
-
-    async fn change(&self, edit: Edit) -> Result<Option<Box<[u8]>>, WriteError> {
-        let ops: Vec<AtomicOp> = [self.op(edit)].into_iter().chain(self.expiring()).collect();
-        let (AtomicResult::Done(result) | AtomicResult::Unmet(result)) =
-            self.apply(Order::Table, &ops).await?;
-        Ok(result)
-    }
-
-    /// Makes a change whose result is 1 or 0.
-    pub(super) async fn flag(&self, edit: Edit) -> Result<bool, WriteError> {
-        let result = self.change(edit).await?;
-        Ok(result.as_deref() == Some(b"1"))
-    }
-
-    /// Makes a change if the key is as expected. Returns false if it is not.
-    pub(super) async fn edit_if(
-        &self,
-        order: Order,
-        expect: Expect,
-        edit: Edit,
-    ) -> Result<bool, WriteError> {
-        let result = self.apply(order, &[AtomicOp { expect, ..self.op(edit) }]).await?;
-        Ok(matches!(result, AtomicResult::Done(_)))
     }
 
     /// Repeats `attempt` for at most `limit`, until it finds something. It waits in the
@@ -153,88 +208,73 @@ impl Place {
             }
         }
     }
+}
 
-    pub(super) async fn expire(&self, expiry: Expiry) -> Result<bool, WriteError> {
-        self.edit_if(Order::Table, Expect::Present, Edit::Expire(expiry)).await
-    }
-
-    pub(super) async fn clear(&self) -> Result<bool, WriteError> {
-        self.edit_if(Order::Table, Expect::Present, Edit::Delete).await
-    }
-
-    /// Returns the change that writes a string in place of the key's value and expiry.
-    pub(super) fn put(&self, value: Box<[u8]>) -> Edit {
-        Edit::Put { value, expiry: self.ttl.map_or(Expiry::Default, Expiry::In) }
-    }
+/// Returns the change that writes a string in place of the key's value.
+pub(super) fn put(value: Box<[u8]>) -> Edit {
+    Edit::Put { value, expiry: Expiry::Default }
 }
 
 /// Defines a handle of one key, with the methods that all types have.
 macro_rules! handle {
-    ($(#[$doc:meta])* $name:ident $(<$($of:ident),+>)?) => {
+    ($(#[$doc:meta])* $name:ident <$($of:ident),*>) => {
         $(#[$doc])*
-        pub struct $name $(<$($of),+>)? {
+        ///
+        /// `S` is the source of its reads: this node's copy, or a
+        /// [transaction](crate::Transaction::read).
+        pub struct $name<$($of,)* S = ()> {
             pub(super) place: super::place::Place,
-            types: std::marker::PhantomData<fn() -> ($($($of,)+)?)>,
+            source: S,
+            types: std::marker::PhantomData<fn() -> ($($of,)*)>,
         }
 
         crate::model::debug_as!(
-            $name $(<$($of),+>)?, it, key: it.place.key.escape_ascii().to_string()
+            $name<$($of,)* S>, it, key: it.place.key.escape_ascii().to_string()
         );
 
-        impl $(<$($of),+>)? Clone for $name $(<$($of),+>)? {
+        impl<$($of),*> Clone for $name<$($of),*> {
             fn clone(&self) -> Self {
                 Self::new(self.place.clone())
             }
         }
 
-        /// The key as a whole.
-        impl $(<$($of),+>)? $name $(<$($of),+>)? {
-            pub(super) fn new(place: super::place::Place) -> Self {
-                $name { place, types: std::marker::PhantomData }
-            }
+        impl<$($of),*> crate::typed::Readable for $name<$($of),*> {
+            type Within<'t> = $name<$($of,)* crate::Transaction<'t>>;
 
-            /// Returns a handle whose writes give the key this time to live, in the same step,
-            /// unless it has an expiry already. A write of the whole value begins the time anew.
-            #[must_use]
-            pub fn with_ttl(mut self, ttl: std::time::Duration) -> Self {
-                self.place.ttl = Some(ttl);
-                self
+            fn within<'t>(&self, source: crate::Transaction<'t>) -> Self::Within<'t> {
+                $name { place: self.place.clone(), source, types: self.types }
             }
+        }
 
+        impl<$($of,)* S: Source> $name<$($of,)* S> {
             /// Returns the time until the key expires. `None` if it holds nothing, or does not
             /// expire.
             #[doc(alias = "ttl")]
             pub fn remaining(&self) -> Option<std::time::Duration> {
-                self.place.remaining()
+                self.source.remaining(&self.place.raw, &self.place.key)
+            }
+        }
+
+        /// The key as a whole.
+        impl<$($of),*> $name<$($of),*> {
+            pub(super) fn new(place: super::place::Place) -> Self {
+                $name { place, source: (), types: std::marker::PhantomData }
             }
 
-            /// Makes the key expire after `ttl`. Returns false if it holds nothing.
-            ///
-            /// # Cancel safety
-            ///
-            /// A dropped call makes its write as a whole, or not at all.
-            #[doc(alias = "expire")]
-            pub async fn touch(&self, ttl: std::time::Duration) -> Result<bool, crate::WriteError> {
-                self.place.expire(tombolo_data::Expiry::In(ttl)).await
-            }
-
-            /// Removes the expiry of the key. Returns false if it holds nothing.
-            ///
-            /// # Cancel safety
-            ///
-            /// A dropped call makes its write as a whole, or not at all.
-            pub async fn persist(&self) -> Result<bool, crate::WriteError> {
-                self.place.expire(tombolo_data::Expiry::Default).await
+            /// Makes the key expire after `ttl`, or never with `None`. Returns false if it holds
+            /// nothing.
+            #[doc(alias = "expire", alias = "persist")]
+            pub fn touch(
+                &self,
+                ttl: impl Into<Option<std::time::Duration>>,
+            ) -> Write<'static, bool> {
+                self.place.touch(ttl.into())
             }
 
             /// Removes the key, whatever it holds. Returns false if it held nothing. Concurrent
             /// additions by other nodes survive.
-            ///
-            /// # Cancel safety
-            ///
-            /// A dropped call makes its write as a whole, or not at all.
-            pub async fn clear(&self) -> Result<bool, crate::WriteError> {
-                self.place.clear().await
+            pub fn clear(&self) -> Write<'static, bool> {
+                self.place.clear("clear")
             }
         }
     };

@@ -1,8 +1,9 @@
 //! Sets.
 
-use super::place::handle;
+use super::place::{flag, handle};
 use crate::codec::{EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::model::error::ReadError;
+use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tombolo_data::{CollectionType, Edit};
@@ -13,19 +14,23 @@ handle! {
     Set<T>
 }
 
-impl<T: DeserializeOwned> Set<T> {
+impl<T: DeserializeOwned, S: Source> Set<T, S> {
     /// Returns true if `member` is in the set.
     pub fn contains<B>(&self, member: &B) -> Result<bool, ReadError>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        Ok(self.place.members(CollectionType::Set)?.get(&plain::encode::<T, _>(member)?).is_some())
+        Ok(self
+            .place
+            .members(&self.source, CollectionType::Set)?
+            .get(&plain::encode::<T, _>(member)?)
+            .is_some())
     }
 
     /// Returns the number of members, which is kept, not counted.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(CollectionType::Set)?.len())
+        Ok(self.place.members(&self.source, CollectionType::Set)?.len())
     }
 
     /// Returns true if there are no members.
@@ -35,33 +40,27 @@ impl<T: DeserializeOwned> Set<T> {
 
     /// Returns all members, in no particular order.
     pub fn to_vec(&self) -> Result<Vec<T>, ReadError> {
-        let members = self.place.members(CollectionType::Set)?;
+        let members = self.place.members(&self.source, CollectionType::Set)?;
         members.iter().map(|member| Ok(self.place.decode(member.name())?)).collect()
     }
+}
 
+impl<T: DeserializeOwned> Set<T> {
     /// Adds a member. Returns true if it is new.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn insert<B>(&self, member: &B) -> Result<bool, WriteError>
+    pub fn insert<B>(&self, member: &B) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.flag(Edit::PutMember(plain::encode::<T, _>(member)?)).await
+        self.place.edit("insert", plain::encode::<T, _>(member).map(Edit::PutMember), flag)
     }
 
     /// Removes a member. Returns true if it was there.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
+    pub fn remove<B>(&self, member: &B) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.flag(Edit::RemoveMember(plain::encode::<T, _>(member)?)).await
+        self.place.edit("remove", plain::encode::<T, _>(member).map(Edit::RemoveMember), flag)
     }
 }

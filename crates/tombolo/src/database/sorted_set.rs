@@ -1,8 +1,9 @@
 //! Sorted sets.
 
-use super::place::{handle, ranks};
+use super::place::{flag, handle, number, ranks};
 use crate::codec::{EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::model::error::ReadError;
+use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::ops::{Bound, RangeBounds};
@@ -18,7 +19,7 @@ handle! {
     SortedSet<T>
 }
 
-impl<T: DeserializeOwned> SortedSet<T> {
+impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
     /// Returns the score of a member.
     #[doc(alias = "score")]
     pub fn get<B>(&self, member: &B) -> Result<Option<f64>, ReadError>
@@ -28,7 +29,7 @@ impl<T: DeserializeOwned> SortedSet<T> {
     {
         Ok(self
             .place
-            .members(Sorted)?
+            .members(&self.source, Sorted)?
             .get(&plain::encode::<T, _>(member)?)
             .as_ref()
             .map(Member::score))
@@ -49,7 +50,7 @@ impl<T: DeserializeOwned> SortedSet<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        Ok(self.place.members(Sorted)?.rank(&plain::encode::<T, _>(member)?))
+        Ok(self.place.members(&self.source, Sorted)?.rank(&plain::encode::<T, _>(member)?))
     }
 
     /// Returns the rank of a member from the other end. The highest score has the rank 0.
@@ -58,13 +59,13 @@ impl<T: DeserializeOwned> SortedSet<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        let members = self.place.members(Sorted)?;
+        let members = self.place.members(&self.source, Sorted)?;
         Ok(members.rank(&plain::encode::<T, _>(member)?).map(|rank| members.len() - 1 - rank))
     }
 
     /// Returns the number of members, which is kept, not counted.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.place.members(Sorted)?.len())
+        Ok(self.place.members(&self.source, Sorted)?.len())
     }
 
     /// Returns true if there are no members.
@@ -75,13 +76,13 @@ impl<T: DeserializeOwned> SortedSet<T> {
     /// Returns the members with these ranks and their scores, the lowest score first. Ranks beyond
     /// the end are left out.
     pub fn range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(Sorted)?;
+        let members = self.place.members(&self.source, Sorted)?;
         Ok(self.place.scored(members.range(ranks(bounds, members.len())))?)
     }
 
     /// Does the same as [`SortedSet::range`] from the other end: `..10` is the top ten.
     pub fn rev_range(&self, bounds: impl RangeBounds<usize>) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(Sorted)?;
+        let members = self.place.members(&self.source, Sorted)?;
         let len = members.len();
         let ranks = ranks(bounds, len);
         Ok(self.place.scored(members.range_back(len - ranks.end..len - ranks.start))?)
@@ -92,7 +93,7 @@ impl<T: DeserializeOwned> SortedSet<T> {
         &self,
         scores: impl RangeBounds<f64>,
     ) -> Result<Vec<(T, f64)>, ReadError> {
-        let members = self.place.members(Sorted)?;
+        let members = self.place.members(&self.source, Sorted)?;
         let first = match scores.start_bound() {
             Bound::Unbounded => 0,
             Bound::Included(score) => members.count_before(*score, &[]),
@@ -102,47 +103,37 @@ impl<T: DeserializeOwned> SortedSet<T> {
             members.range(first..members.len()).take_while(|it| scores.contains(&it.score())),
         )?)
     }
+}
 
+impl<T: DeserializeOwned> SortedSet<T> {
     /// Adds a member, or writes its score. Returns true if the member is new.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn insert<B>(&self, member: &B, score: f64) -> Result<bool, WriteError>
+    pub fn insert<B>(&self, member: &B, score: f64) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.flag(Edit::PutScore(plain::encode::<T, _>(member)?, score)).await
+        let put = plain::encode::<T, _>(member).map(|member| Edit::PutScore(member, score));
+        self.place.edit("insert", put, flag)
     }
 
     /// Adds to the score of a member, which begins at 0. Returns the sum, as
     /// [`Counter::add`](crate::Counter::add) does.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn add<B>(&self, member: &B, by: f64) -> Result<f64, WriteError>
+    pub fn add<B>(&self, member: &B, by: f64) -> Write<'static, f64>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
+        let add = plain::encode::<T, _>(member).map(|member| Edit::AddToScore(member, by));
         // As text, because JSON has no infinite numbers.
-        let digits: String =
-            self.place.edit(Edit::AddToScore(plain::encode::<T, _>(member)?, by)).await?;
-        digits.parse().or(Err(WriteError::Lost))
+        self.place.edit("add", add, |it, sum| Ok(number::<String>(it, sum)?.parse().unwrap_or(0.0)))
     }
 
     /// Removes a member. Returns true if it was there.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn remove<B>(&self, member: &B) -> Result<bool, WriteError>
+    pub fn remove<B>(&self, member: &B) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.flag(Edit::RemoveScore(plain::encode::<T, _>(member)?)).await
+        self.place.edit("remove", plain::encode::<T, _>(member).map(Edit::RemoveScore), flag)
     }
 }

@@ -1,12 +1,13 @@
 //! Streams.
 
 use super::place::{Place, handle};
-use crate::codec::{DecodeError, EncodesAs, plain};
+use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
 use crate::model::error::{ReadError, WriteError};
+use crate::typed::{Options, Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Order, StreamId};
+use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Order, StreamId};
 
 /// Entries with their ids. One whose fields are of other types does not hide the rest.
 type Entries<K, V> = Vec<(StreamId, Result<Vec<(K, V)>, DecodeError>)>;
@@ -23,7 +24,7 @@ handle! {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-    /// let orders = node.database("shop").await?.stream::<String, u32>("orders");
+    /// let orders = node.open::<tombolo::Database>("shop").await?.stream::<String, u32>("orders");
     /// orders.create_group("packers").await?;
     /// orders.push([("apples", &3), ("pears", &1)]).await?;
     /// let minute = std::time::Duration::from_secs(60);
@@ -37,10 +38,10 @@ handle! {
     Stream<K, V>
 }
 
-impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
+impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Stream<K, V, S> {
     /// Returns the number of entries, which is kept, not counted.
     pub fn len(&self) -> Result<usize, ReadError> {
-        Ok(self.stored()?.len())
+        Ok(stored(&self.place, &self.source)?.len())
     }
 
     /// Returns true if there are no entries.
@@ -50,7 +51,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
 
     /// Returns the highest id that the stream has had. New entries come [after](Stream::after) it.
     pub fn last_id(&self) -> Result<StreamId, ReadError> {
-        Ok(self.stored()?.last_id())
+        Ok(stored(&self.place, &self.source)?.last_id())
     }
 
     /// Returns up to `count` entries with ids above `id`; [`StreamId::MIN`] for the first ones.
@@ -59,11 +60,13 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     /// Use a group where none may be missed.
     #[doc(alias = "xread", alias = "xrange")]
     pub fn after(&self, id: StreamId, count: usize) -> Result<Entries<K, V>, ReadError> {
-        let stream = self.stored()?;
+        let stream = stored(&self.place, &self.source)?;
         let entries = stream.after(id).take(count);
-        Ok(entries.map(|entry| (entry.id, self.decode(entry.fields()))).collect())
+        Ok(entries.map(|entry| (entry.id, decode(&self.place, entry.fields()))).collect())
     }
+}
 
+impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> {
     /// Does the same as [`Stream::after`], but waits for an entry for at most `limit`.
     ///
     /// # Cancel safety
@@ -75,7 +78,10 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
         count: usize,
         limit: Duration,
     ) -> Result<Entries<K, V>, ReadError> {
-        let is_here = || self.stored().is_ok_and(|it| it.last().is_some_and(|last| last.id > id));
+        let is_here = || {
+            stored(&self.place, &self.source)
+                .is_ok_and(|it| it.last().is_some_and(|last| last.id > id))
+        };
         // An error ends the wait, and the read below returns it.
         let attempt = || async { Ok(self.after(id, 1).map_or(Some(()), |it| some(it).map(drop))) };
         _ = self.place.wait(limit, None, is_here, attempt).await;
@@ -83,61 +89,44 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     }
 
     /// Adds an entry with these fields, of which there must be at least one. Returns its id.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xadd")]
-    pub async fn push<'f, Q, B>(
+    pub fn push<'f, Q, B>(
         &self,
         fields: impl IntoIterator<Item = (&'f Q, &'f B)>,
-    ) -> Result<StreamId, WriteError>
+    ) -> Write<'static, StreamId>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<B>,
         Q: Serialize + ?Sized + 'f,
         B: Serialize + ?Sized + 'f,
     {
-        self.change(entry::<K, V, _, _>(fields)?).await
+        let encode =
+            |(name, value)| Ok([plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?]);
+        let words: Result<Vec<_>, _> = fields.into_iter().map(encode).collect();
+        self.change("push", words.map(|words| Edit::AddEntry(words.into_flattened())))
     }
 
     /// Removes an entry. Returns true if it was there.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xdel")]
-    pub async fn remove(&self, id: StreamId) -> Result<bool, WriteError> {
-        self.change(Edit::RemoveEntry(id)).await
+    pub fn remove(&self, id: StreamId) -> Write<'static, bool> {
+        self.change("remove", Ok(Edit::RemoveEntry(id)))
     }
 
     /// Removes all entries but the last `count`. Returns the number of those that it has removed.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xtrim")]
-    pub async fn trim(&self, count: usize) -> Result<usize, WriteError> {
-        self.change(Edit::TrimEntries(count)).await
+    pub fn trim(&self, count: usize) -> Write<'static, usize> {
+        self.change("trim", Ok(Edit::TrimEntries(count)))
     }
 
     /// Creates a group that begins with the first entry. Returns false if it exists already.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xgroup")]
-    pub async fn create_group(&self, group: &str) -> Result<bool, WriteError> {
-        self.change(Edit::CreateGroup(group.into())).await
+    pub fn create_group(&self, group: &str) -> Write<'static, bool> {
+        self.change("create_group", Ok(Edit::CreateGroup(group.into())))
     }
 
     /// Removes a group with its pending entries. Returns true if it was there.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn remove_group(&self, group: &str) -> Result<bool, WriteError> {
-        self.change(Edit::RemoveGroup(group.into())).await
+    pub fn remove_group(&self, group: &str) -> Write<'static, bool> {
+        self.change("remove_group", Ok(Edit::RemoveGroup(group.into())))
     }
 
     /// Gives `consumer` up to `count` entries that the group has not delivered yet. They are
@@ -148,14 +137,14 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
     /// call with the same arguments. After that, they must be claimed.
     #[doc(alias = "xreadgroup")]
-    pub async fn deliver(
+    pub fn deliver(
         &self,
         group: &str,
         consumer: &str,
         count: usize,
-    ) -> Result<Entries<K, V>, WriteError> {
+    ) -> Write<'static, Entries<K, V>> {
         let deliver = Edit::Deliver { group: group.into(), consumer: consumer.into(), count };
-        self.entries(group, consumer, deliver).await
+        self.entries("deliver", group, consumer, deliver, None)
     }
 
     /// Does the same as [`Stream::deliver`], and waits as
@@ -165,18 +154,15 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     ///
     /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
     /// call with the same arguments. After that, they must be claimed.
-    pub async fn wait_deliver(
+    pub fn wait_deliver(
         &self,
         group: &str,
         consumer: &str,
         count: usize,
         limit: Duration,
-    ) -> Result<Entries<K, V>, WriteError> {
-        let attempt = || async { self.deliver(group, consumer, count).await.map(some) };
-        let next = |stream: tombolo_data::Stream| stream.group(group.as_bytes())?.next_id();
-        let is_here = || self.stored().ok().and_then(next).is_some();
-        let found = self.place.wait(limit, Some(group.as_bytes()), is_here, attempt).await?;
-        Ok(found.unwrap_or_default())
+    ) -> Write<'static, Entries<K, V>> {
+        let deliver = Edit::Deliver { group: group.into(), consumer: consumer.into(), count };
+        self.entries("wait_deliver", group, consumer, deliver, Some(limit))
     }
 
     /// Gives `consumer` up to `count` pending entries that were delivered at least `idle` ago. Call
@@ -188,101 +174,102 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Stream<K, V> {
     /// The entries of a dropped call stay pending. For a minute, this node gives them to the next
     /// call with the same arguments. After that, they must be claimed.
     #[doc(alias = "xautoclaim")]
-    pub async fn claim(
+    pub fn claim(
         &self,
         group: &str,
         consumer: &str,
         count: usize,
         idle: Duration,
-    ) -> Result<Entries<K, V>, WriteError> {
+    ) -> Write<'static, Entries<K, V>> {
         let claim = Edit::Claim { group: group.into(), consumer: consumer.into(), count, idle };
-        self.entries(group, consumer, claim).await
+        self.entries("claim", group, consumer, claim, None)
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "xack")]
-    pub async fn acknowledge(&self, group: &str, id: StreamId) -> Result<bool, WriteError> {
-        self.change(Edit::Acknowledge(group.into(), id)).await
+    pub fn acknowledge(&self, group: &str, id: StreamId) -> Write<'static, bool> {
+        self.change("acknowledge", Ok(Edit::Acknowledge(group.into(), id)))
     }
 
-    fn stored(&self) -> Result<tombolo_data::Stream, ReadError> {
-        self.place.raw.look(|at| at.stream(&self.place.key)).or(Err(ReadError::OtherType))
-    }
-
-    fn decode<'w>(
+    fn change<T: DeserializeOwned + 'static>(
         &self,
-        mut words: impl Iterator<Item = &'w [u8]>,
-    ) -> Result<Vec<(K, V)>, DecodeError> {
-        let pairs = std::iter::from_fn(|| words.next().zip(words.next()));
-        let decode = |(name, value)| Ok((self.place.decode(name)?, self.place.decode(value)?));
-        pairs.map(decode).collect()
+        call: &'static str,
+        edit: Result<Edit, EncodeError>,
+    ) -> Write<'static, T> {
+        self.place.edit_if(call, (Order::Leader, Expect::Anything), edit, |_, it| result_of(it))
     }
 
-    async fn change<T: DeserializeOwned>(&self, edit: Edit) -> Result<T, WriteError> {
-        let Place { raw, ack, timeout, .. } = &self.place;
-        let ops: Vec<AtomicOp> =
-            [self.place.op(edit)].into_iter().chain(self.place.expiring()).collect();
-        result_of(raw.operate(&ops, Order::Leader, *ack, *timeout).await?.1.into_iter().next())
-    }
-
-    /// Makes a change that gives entries to a consumer.
-    async fn entries(
+    /// Returns the write that gives entries to a consumer, and waits for some for `limit`.
+    fn entries(
         &self,
+        call: &'static str,
         group: &str,
         consumer: &str,
         edit: Edit,
-    ) -> Result<Entries<K, V>, WriteError> {
-        let Place { raw, ack, timeout, .. } = &self.place;
-        let op = self.place.op(edit);
-        let mut entries: Vec<(StreamId, Vec<Vec<u8>>)> = Vec::new();
-        while entries.is_empty()
-            && let Some(inherited) = raw.inherit(&op).await
-        {
-            entries = result_of(Some(AtomicResult::Done(Some(inherited))))?;
-            // Another consumer may have claimed some meanwhile.
-            let stream = raw.look(|at| at.stream(&op.key))?;
-            let holder = |id| Some(stream.group(group.as_bytes())?.pending_at(id)?.consumer);
-            entries.retain(|(id, _)| holder(*id) == Some(consumer.as_bytes()));
-        }
-        if entries.is_empty() {
-            let ops = [op].into_iter().chain(self.place.expiring()).collect();
-            entries = result_of(Some(raw.take(ops, *ack, *timeout).await?))?;
-        }
-        let decode =
-            |(id, words): &(_, Vec<Vec<u8>>)| (*id, self.decode(words.iter().map(|it| &it[..])));
-        Ok(entries.iter().map(decode).collect())
+        limit: Option<Duration>,
+    ) -> Write<'static, Entries<K, V>> {
+        let group = group.as_bytes().to_vec();
+        let consumer = consumer.as_bytes().to_vec();
+        let output = |place: &Place, result| Ok(decoded(place, &result_of(result)?));
+        self.place.write(call, Ok(self.place.op(edit)), output, move |place, ops, it| async move {
+            let attempt = || async { give(&place, &group, &consumer, &ops, it).await.map(some) };
+            let next = |stream: tombolo_data::Stream| stream.group(&group)?.next_id();
+            let is_here = || stored(&place, &()).ok().and_then(next).is_some();
+            let given = match limit {
+                None => attempt().await?,
+                Some(limit) => place.wait(limit, Some(&group), is_here, attempt).await?,
+            };
+            Ok(decoded(&place, &given.unwrap_or_default()))
+        })
     }
+}
+
+/// Entries with the names and values of their fields, alternating.
+type Given = Vec<(StreamId, Vec<Vec<u8>>)>;
+
+/// Makes a change that gives entries to a consumer.
+async fn give(
+    Place { raw, key, .. }: &Place,
+    group: &[u8],
+    consumer: &[u8],
+    ops: &[AtomicOp],
+    options: Options,
+) -> Result<Given, WriteError> {
+    while let Some(inherited) = raw.inherit(&ops[0]).await {
+        let mut entries: Given = result_of(AtomicResult::Done(Some(inherited)))?;
+        // Another consumer may have claimed some meanwhile.
+        let stream = raw.look(|at| at.stream(key))?;
+        let holder = |id| Some(stream.group(group)?.pending_at(id)?.consumer);
+        entries.retain(|(id, _)| holder(*id) == Some(consumer));
+        if !entries.is_empty() {
+            return Ok(entries);
+        }
+    }
+    result_of(raw.take(ops.into(), options.ack, options.timeout).await?)
+}
+
+fn stored(place: &Place, source: &impl Source) -> Result<tombolo_data::Stream, ReadError> {
+    source.look(&place.raw, &place.key, |at| at.stream(&place.key)).or(Err(ReadError::OtherType))
+}
+
+fn decode<'w, K: DeserializeOwned, V: DeserializeOwned>(
+    place: &Place,
+    mut words: impl Iterator<Item = &'w [u8]>,
+) -> Result<Vec<(K, V)>, DecodeError> {
+    let pairs = std::iter::from_fn(|| words.next().zip(words.next()));
+    pairs.map(|(name, value)| Ok((place.decode(name)?, place.decode(value)?))).collect()
+}
+
+fn decoded<K: DeserializeOwned, V: DeserializeOwned>(place: &Place, all: &Given) -> Entries<K, V> {
+    all.iter().map(|(id, words)| (*id, decode(place, words.iter().map(|it| &it[..])))).collect()
 }
 
 fn some<T>(entries: Vec<T>) -> Option<Vec<T>> {
     Some(entries).filter(|entries| !entries.is_empty())
 }
 
-/// Returns the change that adds an entry.
-pub(super) fn entry<'f, K, V, Q, B>(
-    fields: impl IntoIterator<Item = (&'f Q, &'f B)>,
-) -> Result<Edit, WriteError>
-where
-    K: DeserializeOwned,
-    V: DeserializeOwned,
-    Q: Serialize + ?Sized + 'f,
-    B: Serialize + ?Sized + 'f,
-{
-    let mut words = Vec::new();
-    for (name, value) in fields {
-        words.extend([plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?]);
-    }
-    Ok(Edit::AddEntry(words))
-}
-
 /// Decodes the result of a change of a stream.
-pub(super) fn result_of<T: DeserializeOwned>(
-    result: Option<AtomicResult>,
-) -> Result<T, WriteError> {
-    let Some(AtomicResult::Done(Some(bytes))) = result else { return Err(WriteError::Lost) };
+fn result_of<T: DeserializeOwned>(result: AtomicResult) -> Result<T, WriteError> {
+    let AtomicResult::Done(Some(bytes)) = result else { return Err(WriteError::Lost) };
     postcard::from_bytes(&bytes).or(Err(WriteError::Lost))
 }

@@ -1,8 +1,9 @@
 //! Single values.
 
-use super::place::handle;
+use super::place::{handle, is_done, put};
 use crate::codec::{EncodesAs, plain};
-use crate::model::error::{ReadError, WriteError};
+use crate::model::error::ReadError;
+use crate::typed::{Source, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tombolo_data::{Expect, Order};
@@ -12,40 +13,33 @@ handle! {
     Value<T>
 }
 
-impl<T: DeserializeOwned> Value<T> {
+impl<T: DeserializeOwned, S: Source> Value<T, S> {
     /// Returns the value as this node knows it.
     pub fn get(&self) -> Result<Option<T>, ReadError> {
-        self.place.string()
+        self.place.string(&self.source)
     }
+}
 
+impl<T: DeserializeOwned> Value<T> {
     /// Writes the value, in place of whatever the key holds and of its expiry.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "set")]
-    pub async fn insert<B>(&self, value: &B) -> Result<(), WriteError>
+    pub fn insert<B>(&self, value: &B) -> Write<'static, ()>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        let put = self.place.put(plain::encode::<T, _>(value)?);
-        self.place.edit_if(Order::Table, Expect::Anything, put).await.map(drop)
+        self.place.edit("insert", plain::encode::<T, _>(value).map(put), |_, _| Ok(()))
     }
 
     /// Has the leader write the value if the key holds nothing. Returns false if it holds
     /// something.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
     #[doc(alias = "setnx")]
-    pub async fn insert_new<B>(&self, value: &B) -> Result<bool, WriteError>
+    pub fn insert_new<B>(&self, value: &B) -> Write<'static, bool>
     where
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        let put = self.place.put(plain::encode::<T, _>(value)?);
-        self.place.edit_if(Order::Leader, Expect::Absent, put).await
+        let put = plain::encode::<T, _>(value).map(put);
+        self.place.edit_if("insert_new", (Order::Leader, Expect::Absent), put, is_done)
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Profile {
     pub(crate) strict_numbers: Vec<u8>,
     /// True if the node has a data directory, and was built with strict tables.
     pub(crate) can_keep_log: bool,
-    /// Hashes of the names of the node's resolvers and version functions.
+    /// Hashes of the names of the resolvers that the node has for all tables.
     pub(crate) functions: Vec<u32>,
 }
 

@@ -120,8 +120,8 @@ pub enum WriteError {
     #[error("the element was taken from its list: {0}")]
     Popped(DecodeError),
     /// The write was made and goes on replicating, but not all nodes acknowledged it in time. Do
-    /// not repeat it: [`Table::wait`](crate::Table::wait) waits longer for the receipt in this
-    /// error.
+    /// not repeat it: [`Table::acknowledged`](crate::Table::acknowledged) waits longer for the
+    /// receipt in this error.
     #[error(transparent)]
     Timeout(#[from] AckTimeout),
 }
@@ -155,6 +155,17 @@ pub enum ReadError {
     /// The record that was found is of another type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
+}
+
+impl From<ReadError> for WriteError {
+    fn from(error: ReadError) -> WriteError {
+        match error {
+            ReadError::NotOrdered(kind) => WriteError::Kind(kind),
+            ReadError::OtherType => WriteError::Invalid(TransactionError::WrongType),
+            ReadError::Encode(error) => WriteError::Encode(error),
+            ReadError::Decode(error) => WriteError::Decode(error),
+        }
+    }
 }
 
 impl From<TransactionError> for WriteError {

@@ -48,7 +48,8 @@ impl<'n> Admin<'n> {
     /// # Cancel safety
     ///
     /// A dropped call may have altered a strict table.
-    pub async fn alter_with(
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn alter_with(
         self,
         name: &str,
         change: impl Fn(Declaration) -> Declaration,
@@ -91,10 +92,15 @@ impl<'n> Admin<'n> {
     /// Returns the name of the resolver or version function of a policy, if no member that this
     /// node has met has registered it. `None` also before an upgrade from 0.2.0 is finished, whose
     /// nodes do not tell their functions.
-    pub fn missing_function(self, policy: &Policy) -> Option<&str> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn missing_function(self, policy: &Policy) -> Option<&str> {
         let engine = self.node.engine();
         let name = registered_name(policy).filter(|_| engine.has_logged_catalog())?;
-        (!engine.membership().has_function(name)).then_some(name)
+        // A definition brings its function, and declares its table with it.
+        let is_in_use = |it: &RawTable| registered_name(&it.declaration().policy) == Some(name);
+        let is_known =
+            engine.membership().has_function(name) || self.node.raw_tables().iter().any(is_in_use);
+        (!is_known).then_some(name)
     }
 
     /// Looks up a table. A strict one has all changes that were acknowledged before.
@@ -121,7 +127,8 @@ impl<'n> Admin<'n> {
 
     /// Tells the node how many bytes the system grants to its process. Long calls that remove data
     /// may then borrow what the memory limit leaves of them. By default nothing is borrowed.
-    pub fn set_granted_memory(self, bytes: u64) {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn set_granted_memory(self, bytes: u64) {
         self.node.engine().tables().memory().set_granted(bytes);
     }
 
@@ -136,7 +143,8 @@ impl<'n> Admin<'n> {
     /// Makes this node [ready](Node::wait_for_ready) only once it serves the table `name`, which
     /// need not exist yet. Without this, a table that is created after the node has joined does not
     /// count. Call it before a health check can ask.
-    pub fn require_table(self, name: &str) {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn require_table(self, name: &str) {
         self.node.engine().tables().require(name);
     }
 
@@ -308,7 +316,8 @@ impl<'n> Admin<'n> {
 
     /// Returns the latencies of applying remote writes, from their arrival until local readers see
     /// them. Writes that arrived together are counted once.
-    pub fn apply_latencies(self) -> &'n Latencies {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn apply_latencies(self) -> &'n Latencies {
         self.node.engine().links().applied()
     }
 

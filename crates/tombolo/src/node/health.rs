@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use tombolo_core::MemberState;
 use tombolo_platform::timer;
 use tombolo_status::{Freshness, NodeDown};
+use tracing::Instrument;
 
 /// Interval at which the waiting methods test their condition.
 const LOOK: Duration = Duration::from_millis(10);
@@ -179,17 +180,20 @@ impl Node {
     ///
     /// A dropped call changes nothing.
     pub async fn wait_for_ready(&self, timeout: Duration) -> Result<(), NotReady> {
-        self.wait_until(timeout, || self.missing()).await
+        let span = tracing::debug_span!("wait_for_ready");
+        self.wait_until(timeout, || self.missing()).instrument(span).await
     }
 
     /// Returns true once the node has joined a cluster or begun one. It then knows all tables that
     /// its peers had. Strict tables may be served before.
-    pub fn has_joined(&self) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn has_joined(&self) -> bool {
         self.engine().driver().has_joined()
     }
 
     /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
-    pub fn missing(&self) -> Vec<String> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn missing(&self) -> Vec<String> {
         let strict = &self.handle.strict;
         readiness::missing(self.engine(), strict.has_tables() && strict.outage().is_none())
     }

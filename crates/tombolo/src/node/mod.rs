@@ -16,8 +16,8 @@ mod topics;
 
 use self::admin::Admin;
 use crate::callback::events::EventStream;
+use crate::codec::DecodeError;
 use crate::codec::field::Path;
-use crate::database::Database;
 use crate::engine::Engine;
 use crate::handle::Handle;
 use crate::memory::Account;
@@ -28,14 +28,9 @@ use crate::model::unchanged::Unchanged;
 use crate::report;
 use crate::snapshot::Keeper;
 use crate::table::RawTable;
-use crate::typed::{Bag, Record, Records, Table};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{
-    Consistency, Declaration, DeclarationError, DeclarationMismatch, DeclareError, Encoding, Kind,
-};
+use tombolo_core::{Declaration, DeclarationError, DeclarationMismatch, DeclareError, Kind};
 use tombolo_data::Transaction;
 use tombolo_platform::timer;
 use tombolo_status::{MemoryStatus, Status};
@@ -69,13 +64,15 @@ pub enum CreateError {
     /// The declaration is invalid, so no table can have it.
     #[error(transparent)]
     Invalid(DeclarationError),
-    /// A bag was asked for as a table, or a table as a bag. Nothing was changed. Use [`Node::bag`]
-    /// for bags, [`Node::table`] and [`Node::records`] for sets and ordered sets.
-    #[error(
-        "table {0:?} would be kind={1}: open kind=bag with bag or bag_with, \
-         kind=set and kind=ordered_set with table, table_with, records or records_with"
-    )]
+    /// A bag was asked for as a table, or a table as a bag. Nothing was changed.
+    #[error("table {0:?} would be kind={1}: open kind=bag as a Bag, and the others as a Table")]
     Kind(String, Kind),
+    /// The definition of a database has a rule that no database can have. Nothing was changed.
+    #[error("database {0:?} can have no ttl, policy, order, fragments or hiding; leave that out")]
+    Database(String),
+    /// The table's records are of other types than the definition's. Nothing was changed.
+    #[error("{0}; open it with the types of its records, or drop it")]
+    Types(DecodeError),
     /// The policy has a field that is written like a path and is not a valid one.
     #[error("{0}")]
     Field(String),
@@ -187,7 +184,8 @@ impl Node {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn set_procedure(
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn set_procedure(
         &self,
         name: &str,
         procedure: impl Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync + 'static,
@@ -197,200 +195,9 @@ impl Node {
 
     /// Lets this node decide the conflicts of tables with [`Policy::Lua`](crate::Policy::Lua).
     /// Without an interpreter it shows their newest values, and refuses writes that depend on them.
-    pub fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
         self.engine().tables().functions.set_interpreter(Arc::new(interpreter));
-    }
-
-    /// Opens the table `name`. If the cluster does not have it, creates it on every node, as a
-    /// `set` whose last writer wins.
-    ///
-    /// # Errors
-    ///
-    /// [`CreateError`]: the cluster declares the table differently, `name` is not valid, the
-    /// node is shut out of its cluster, or it stopped.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn table<K, V>(&self, name: &str) -> Result<Table<K, V>, CreateError>
-    where
-        K: Serialize + DeserializeOwned,
-        V: Serialize + DeserializeOwned,
-    {
-        self.table_with(name, Declaration::default()).await
-    }
-
-    /// Opens a table like [`Node::table`], with the given declaration.
-    ///
-    /// A program whose new version declares a table differently alters it once:
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{CreateError, Declaration, Node, Policy};
-    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// # node.table::<String, u32>("online").await?;
-    /// let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    /// let mut opened = node.table_with::<String, u32>("online", newest.clone()).await;
-    /// if let Err(CreateError::Mismatch(_)) = opened {
-    ///     node.admin().alter("online", newest.clone()).await?;
-    ///     opened = node.table_with("online", newest).await;
-    /// }
-    /// opened?.insert("ada", &3).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table`]; also if the declaration is invalid or of a bag, which [`Node::bag_with`]
-    /// opens.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn table_with<K, V>(
-        &self,
-        name: &str,
-        declaration: Declaration,
-    ) -> Result<Table<K, V>, CreateError>
-    where
-        K: Serialize + DeserializeOwned,
-        V: Serialize + DeserializeOwned,
-    {
-        if declaration.kind == Kind::Bag {
-            return Err(CreateError::Kind(name.to_owned(), declaration.kind));
-        }
-        let typed = Declaration { encoding: Encoding::Typed, ..declaration };
-        let raw = self.raw_table_with(name, typed).await?;
-        Ok(Table::new(raw, self.ack.0, self.ack.1))
-    }
-
-    /// Opens the table `name` of records that contain their own keys. If the cluster does not have
-    /// it, creates it on every node, as a `set` whose last writer wins.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table`].
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn records<R: Record>(&self, name: &str) -> Result<Records<R>, CreateError> {
-        self.records_with(name, Declaration::default()).await
-    }
-
-    /// Opens a table like [`Node::records`], with the given declaration.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table_with`].
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn records_with<R: Record>(
-        &self,
-        name: &str,
-        declaration: Declaration,
-    ) -> Result<Records<R>, CreateError> {
-        Ok(Records::new(self.table_with(name, declaration).await?))
-    }
-
-    /// Opens the database `name`, in which each key holds a value, a collection or a lock.
-    /// If the cluster does not have it, creates it on every node, with [`Consistency::Ordered`]. An
-    /// existing database keeps its declaration.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table`]. The declaration only mismatches if the table takes no collections.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn database(&self, name: &str) -> Result<Database, CreateError> {
-        self.open_database(name, None).await
-    }
-
-    /// Opens a database like [`Node::database`], which must have this consistency.
-    /// [`Consistency::Strict`] needs the feature `strict`, and nodes with a data directory.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::database`]; also if the cluster has the database with another consistency.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn database_with(
-        &self,
-        name: &str,
-        consistency: Consistency,
-    ) -> Result<Database, CreateError> {
-        self.open_database(name, Some(consistency)).await
-    }
-
-    async fn open_database(
-        &self,
-        name: &str,
-        wanted: Option<Consistency>,
-    ) -> Result<Database, CreateError> {
-        let mut declaration = Declaration::database(wanted.unwrap_or(Consistency::Ordered));
-        let fits = |theirs: &Declaration| {
-            theirs.takes_collections() && wanted.is_none_or(|wanted| wanted == theirs.consistency)
-        };
-        loop {
-            match self.raw_table_with(name, declaration).await {
-                Err(CreateError::Mismatch(found)) if found.table == name && fits(&found.theirs) => {
-                    declaration = found.theirs;
-                }
-                opened => return Ok(Database::new(opened?, self.ack.0, self.ack.1)),
-            }
-        }
-    }
-
-    /// Opens the bag `name`, which holds any number of distinct objects under one key. If the
-    /// cluster does not have it, creates it on every node.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table`].
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn bag<K, V>(&self, name: &str) -> Result<Bag<K, V>, CreateError>
-    where
-        K: Serialize + DeserializeOwned,
-        V: Serialize + DeserializeOwned,
-    {
-        self.bag_with(name, Declaration { kind: Kind::Bag, ..Declaration::default() }).await
-    }
-
-    /// Opens a bag like [`Node::bag`], with the given declaration, which must have `kind=bag`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Node::table`]; also if the declaration is invalid, or not of a bag.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call may have created the table. The next call opens it.
-    pub async fn bag_with<K, V>(
-        &self,
-        name: &str,
-        declaration: Declaration,
-    ) -> Result<Bag<K, V>, CreateError>
-    where
-        K: Serialize + DeserializeOwned,
-        V: Serialize + DeserializeOwned,
-    {
-        if declaration.kind != Kind::Bag {
-            return Err(CreateError::Kind(name.to_owned(), declaration.kind));
-        }
-        let typed = Declaration { encoding: Encoding::Typed, ..declaration };
-        let raw = self.raw_table_with(name, typed).await?;
-        Ok(Bag::new(raw, self.ack.0, self.ack.1))
     }
 
     /// Opens or creates a table of bytes, and waits until it takes writes.
@@ -403,12 +210,13 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// As [`Node::table`].
+    /// As [`Node::open`].
     ///
     /// # Cancel safety
     ///
     /// A dropped call may have created the table. The next call opens it.
-    pub async fn raw_table_with(
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn raw_table_with(
         &self,
         name: &str,
         declaration: Declaration,
@@ -479,13 +287,15 @@ impl Node {
     }
 
     /// Returns the table `name` as a table of bytes; `None` if the node does not have it.
-    pub fn raw_table(&self, name: &str) -> Option<RawTable> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn raw_table(&self, name: &str) -> Option<RawTable> {
         let shared = self.engine().tables().named(name)?;
         Some(RawTable::new(shared, Arc::clone(&self.handle)))
     }
 
     /// Returns all tables of the node, sorted by name.
-    pub fn raw_tables(&self) -> Vec<RawTable> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn raw_tables(&self) -> Vec<RawTable> {
         let mut all = self.engine().tables().all_named();
         all.sort_by(|one, other| one.name().cmp(other.name()));
         let table = |shared| RawTable::new(shared, Arc::clone(&self.handle));
@@ -505,13 +315,15 @@ impl Node {
 
     /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`
     /// if the node keeps none.
-    pub fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn snapshots(&self) -> Option<tombolo_status::SnapshotStatus> {
         self.snapshots.as_deref().map(Keeper::status)
     }
 
     /// Returns the number of writes of records that this node has in no snapshot. Those of strict
     /// tables do not count, because their log has them. Takes the lock of each table.
-    pub fn unsaved_writes(&self) -> u64 {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn unsaved_writes(&self) -> u64 {
         let tables = self.engine().tables().all();
         let merging = tables.iter().filter(|table| !table.is_strict());
         merging.map(|it| crate::snapshot::unsaved_writes(self.snapshots.as_deref(), it)).sum()
@@ -524,13 +336,15 @@ impl Node {
     }
 
     /// Returns the memory in use and its limit. Much cheaper than [`Node::status`].
-    pub fn memory(&self) -> MemoryStatus {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn memory(&self) -> MemoryStatus {
         self.engine().tables().memory_status()
     }
 
     /// Opens an account for the memory that a client of a server makes this node hold. `on_close`
     /// is called, by any thread, if the account is closed; it must make the client free its memory.
-    pub fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn account(&self, on_close: impl Fn() + Send + Sync + 'static) -> Account {
         Account::open(self.engine().tables().memory(), on_close)
     }
 }

@@ -10,31 +10,36 @@ use tombolo_platform::timer::timeout;
 impl Admin<'_> {
     /// Returns true if the log of the strict tables keeps their numbers. That is so unless the
     /// cluster is still at protocol level 15.
-    pub fn logs_numbers(self) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn logs_numbers(self) -> bool {
         self.node.engine().has_logged_catalog()
     }
 
     /// Returns the name of the strict table that has a number.
-    pub fn strict_table_of(self, number: u8) -> Option<String> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn strict_table_of(self, number: u8) -> Option<String> {
         self.node.handle.strict.table_of_number(number)
     }
 
     /// Returns the reason why a number may be that of a strict table, although this node knows of
     /// none. The node must not give its clients another table under that number then.
-    pub fn doubt_about(self, number: u8) -> Option<String> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn doubt_about(self, number: u8) -> Option<String> {
         self.node.handle.strict.doubt_about(number)
     }
 
     /// Returns true if the [doubt](Admin::doubt_about) about a number also concerns a table that
     /// this node has under it: a peer has told that the number is a strict table's, or the files
     /// of the log are not read yet. A restore can leave a `db7` beside the strict database 7.
-    pub fn is_told_strict(self, number: u8) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn is_told_strict(self, number: u8) -> bool {
         self.node.handle.strict.is_told(number)
     }
 
     /// Returns true if a number needs no reservation: this node has
     /// [promised](crate::NodeBuilder::strict_numbers) it, and no member has been met that has not.
-    pub fn is_kept_strict(self, number: u8) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn is_kept_strict(self, number: u8) -> bool {
         let mut names = self.node.other_members(|_| true);
         names.push(self.node.name().to_owned());
         !names.iter().any(|name| self.node.engine().membership().may_give_away(name, number))
@@ -51,7 +56,8 @@ impl Admin<'_> {
     /// # Cancel safety
     ///
     /// After a dropped call the number is free again within 20 s.
-    pub async fn reserve(self, number: u8) -> Result<Reservation, CreateError> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn reserve(self, number: u8) -> Result<Reservation, CreateError> {
         self.prepare().await?;
         Ok(self.node.handle.strict.reserve(number, self.node.ack.1).await?)
     }
@@ -61,7 +67,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     ///
-    /// As [`Node::table`](crate::Node::table); [`CreateError::Strict`] if the number is taken.
+    /// As [`Node::open`](crate::Node::open); [`CreateError::Strict`] if the number is taken.
     ///
     /// # Cancel safety
     ///
@@ -70,7 +76,8 @@ impl Admin<'_> {
     /// # Panics
     ///
     /// If the declaration is not strict.
-    pub async fn create_strict(
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn create_strict(
         self,
         name: &str,
         declaration: &Declaration,
@@ -84,7 +91,8 @@ impl Admin<'_> {
 
     /// Returns true for a strict table that may be served only under a number that the log has.
     /// That leaves out those from level 15, whose numbers every member has heard of.
-    pub fn needs_logged_number(self, table: &RawTable) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn needs_logged_number(self, table: &RawTable) -> bool {
         table.shared.generation() >= FIRST_LOGGED
     }
 
@@ -97,7 +105,8 @@ impl Admin<'_> {
     /// # Cancel safety
     ///
     /// A dropped call may have given the number.
-    pub async fn give_number(
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn give_number(
         self,
         table: &RawTable,
         number: (u8, Option<Reservation>),
@@ -116,7 +125,8 @@ impl Admin<'_> {
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn strict_tables_changed(self, known: u64) -> u64 {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn strict_tables_changed(self, known: u64) -> u64 {
         self.node.handle.strict.changed(known).await
     }
 }

@@ -16,7 +16,8 @@ impl Node {
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn wait_while_behind(&self) {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn wait_while_behind(&self) {
         let pauses = self.engine().mesh().pauses();
         loop {
             // Register first, so that an end right after the test is not missed.
@@ -33,7 +34,8 @@ impl Node {
     /// the request if its client has left. Both times are readings of the steady clock of
     /// `tombolo-platform`. Takes no lock.
     #[inline]
-    pub fn may_have_delayed(&self, found: Duration, now: Duration) -> bool {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn may_have_delayed(&self, found: Duration, now: Duration) -> bool {
         self.engine().mesh().pauses().may_have_delayed(Millis(millis(found)), Millis(millis(now)))
     }
 }

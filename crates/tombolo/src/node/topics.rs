@@ -41,13 +41,15 @@ impl Node {
     }
 
     /// Publishes a message to the subscribers on this node only. Returns their number.
-    pub fn publish_here(&self, topic: impl AsRef<[u8]>, message: impl AsRef<[u8]>) -> usize {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn publish_here(&self, topic: impl AsRef<[u8]>, message: impl AsRef<[u8]>) -> usize {
         self.engine().links().topics().publish_here(topic.as_ref(), message.as_ref())
     }
 
     /// Cuts off the subscribers on this node that may hear a topic which begins with `prefix`. For
     /// a caller of [`Node::publish_here`] that has left out messages.
-    pub fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn cut_off_subscribers(&self, prefix: impl AsRef<[u8]>) {
         self.engine().links().topics().interrupt(prefix.as_ref());
     }
 
@@ -86,18 +88,21 @@ impl Node {
 
     /// Returns the part of [`Node::topics`] whose names begin with `prefix`, without the nodes
     /// that are in reach only through others.
-    pub fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn topics_beginning(&self, prefix: impl AsRef<[u8]>) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().links().topics().census_of_linked(prefix.as_ref())
     }
 
     /// Returns each pattern that is subscribed to, on any node in reach, with its number of
     /// subscribers.
-    pub fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn topic_patterns(&self) -> BTreeMap<Arc<[u8]>, usize> {
         self.engine().links().topics().census(true)
     }
 
     /// Returns a new set of topics that stay within this process.
-    pub fn local_topics(&self) -> LocalTopics {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn local_topics(&self) -> LocalTopics {
         LocalTopics::beside(self.engine().links().topics())
     }
 }

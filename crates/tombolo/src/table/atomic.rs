@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Done, Refused, Reply};
 use tombolo_data::Call;
+use tracing::Instrument;
 
 impl RawTable {
     /// Waits until this node's copy of a strict table has every write that was acknowledged before
@@ -27,7 +28,9 @@ impl RawTable {
     pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
         if self.is_strict() {
             self.check(0)?;
-            Box::pin(self.handle.strict.request(&self.shared, None, timeout)).await?;
+            let request = self.handle.strict.request(&self.shared, None, timeout);
+            Box::pin(request.instrument(tracing::debug_span!("latest", table = self.name())))
+                .await?;
         }
         Ok(())
     }

@@ -10,11 +10,13 @@ pub(crate) mod fragments;
 pub(crate) mod freshness;
 pub(crate) mod info;
 pub(crate) mod key_watch;
+pub(crate) mod lease;
 mod merged;
 pub(crate) mod ordered;
 pub(crate) mod orphans;
 pub(crate) mod pause;
 pub(crate) mod taking;
+pub(crate) mod term;
 mod text;
 pub(crate) mod transact;
 
@@ -141,7 +143,7 @@ impl RawTable {
 
     /// The encoding of typed keys and values in this table.
     pub(crate) fn codec(&self) -> Codec {
-        Codec::new(self.name(), self.kind())
+        Codec::new(self.name(), self.kind()).with_encoding(self.encoding)
     }
 
     /// Returns the table's name.

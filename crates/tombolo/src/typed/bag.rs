@@ -1,18 +1,18 @@
 //! Typed bags.
 
-use super::Table;
-use super::pending::{Insert, One, Write, write, write_all};
-use super::target::by_own_clock;
-use super::walk::{Iter, Source};
+use super::target::One;
+use super::walk::{Iter, Walked};
+use super::{Table, Write};
 
 use crate::codec::Codec;
 use crate::codec::packed::Packed;
-use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value, readable};
+use crate::codec::{DecodeError, EncodeError, EncodesAs, is_value};
 use crate::model::debug_as;
-use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
+use crate::model::receipt::{Ack, Receipt};
 use crate::model::record::RawRecord;
 use crate::table::RawTable;
 use crate::table::dump::DumpError;
+use crate::table::lease::Lease;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::borrow::Borrow;
@@ -26,14 +26,14 @@ use tombolo_data::encoding::composite;
 /// more field is another object. Concurrent writes conflict only if they are about the same object,
 /// never because they share a key. Each object is a record of its own, with its own expiry.
 ///
-/// Created by [`Node::bag`](crate::Node::bag). Cloning is cheap, and all clones are the same bag.
+/// Created by [`Node::open`](crate::Node::open). Cloning is cheap, and all clones are the same bag.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use tombolo::Node;
 /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-/// let rooms = node.bag::<String, String>("rooms").await?;
+/// let rooms = node.open::<tombolo::Bag<String, String>>("rooms").await?;
 /// rooms.insert("hall", "ada").await?;
 /// rooms.insert("hall", "grace").await?;
 /// rooms.insert("tower", "ada").await?;
@@ -44,12 +44,12 @@ use tombolo_data::encoding::composite;
 ///
 /// rooms.remove_object("hall", "grace").await?;
 /// rooms.remove("tower").await?;
-/// assert_eq!(rooms.dump(), [("hall".to_owned(), "ada".to_owned())]);
+/// assert_eq!(rooms.len(), 1);
 /// # Ok(())
 /// # }
 /// ```
 pub struct Bag<K, V> {
-    pub(super) table: Table<K, V>,
+    pub(crate) table: Table<K, V>,
 }
 
 debug_as!(Bag<K, V>, bag, name: bag.raw().name(), len: bag.raw().len());
@@ -73,7 +73,8 @@ impl<K, V> Bag<K, V> {
     }
 
     /// Returns the underlying table of bytes.
-    pub fn raw(&self) -> &RawTable {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn raw(&self) -> &RawTable {
         &self.table.raw
     }
 }
@@ -87,94 +88,95 @@ where
 {
     /// Adds an object. An existing object is written again: a concurrent delete on another node
     /// does not remove it, and its expiry is reset.
-    pub fn insert<Q, W>(&self, key: &Q, object: &W) -> Insert
+    pub fn insert<Q, W>(&self, key: &Q, object: &W) -> Write<'static>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        self.add(self.table.codec.packed::<K, V, _, _>(key, object))
+        self.add("insert", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
     /// Adds many objects and waits once for all of them. If one cannot be added, none is.
-    pub fn insert_many<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Insert
+    pub fn insert_many<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
         W: Borrow<V>,
     {
-        self.add(self.table.codec.records::<K, V>(objects))
-    }
-
-    fn add(&self, encoded: Result<Packed, EncodeError>) -> Insert {
-        Insert::new(write(
-            &self.table.raw,
-            self.table.options(),
-            encoded,
-            |target, objects, expiry| {
-                target.bag(|raw| raw.add_many(objects.iter(), by_own_clock(expiry)))
-            },
-            |acked, _| acked,
-        ))
+        self.add("insert_many", self.table.codec.records::<K, V>(objects))
     }
 
     /// Deletes all objects of a key that this node holds. An object that another node adds
-    /// concurrently stays. If the key has no objects, nothing is sent, and [`Acked::receipt`] is
-    /// `None`.
+    /// concurrently stays. If the key has no objects, nothing is sent, and there is no receipt.
     #[doc(alias = "delete")]
-    pub fn remove<Q>(&self, key: &Q) -> Write
+    pub fn remove<Q>(&self, key: &Q) -> Write<'static>
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        write(
-            &self.table.raw,
-            self.table.options(),
-            One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key)),
-            |target, one, _| target.delete(&one.key),
-            |acked, _| acked,
-        )
+        let one = One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key));
+        let remove = self.table.call("remove");
+        remove.plain(one, |target, one| target.bag(|raw| Ok(raw.remove(&one.key)?.into())))
     }
 
-    /// Deletes one object. If it is not there, nothing is sent, and [`Acked::receipt`] is `None`.
+    /// Deletes one object. If it is not there, nothing is sent, and there is no receipt.
     /// That case reads all objects of the key, to find one that an older type wrote.
-    pub fn remove_object<Q, W>(&self, key: &Q, object: &W) -> Write
+    pub fn remove_object<Q, W>(&self, key: &Q, object: &W) -> Write<'static>
     where
         K: EncodesAs<Q>,
         V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        self.remove_encoded(self.table.codec.packed::<K, V, _, _>(key, object))
+        self.remove_encoded("remove_object", self.table.codec.packed::<K, V, _, _>(key, object))
     }
 
     /// Deletes many objects and waits once for all of them. If one cannot be deleted, none is.
-    pub fn remove_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write
+    pub fn remove_objects<Q, W>(&self, objects: impl IntoIterator<Item = (Q, W)>) -> Write<'static>
     where
         Q: Borrow<K>,
         W: Borrow<V>,
     {
-        self.remove_encoded(self.table.codec.records::<K, V>(objects))
+        self.remove_encoded("remove_objects", self.table.codec.records::<K, V>(objects))
     }
 
-    fn remove_encoded(&self, encoded: Result<Packed, EncodeError>) -> Write {
-        write_all(
-            &self.table.raw,
-            self.table.options(),
-            encoded,
-            RawTable::object_size,
-            |target, key, object, _| {
-                target.bag(|raw| {
-                    let mut last = raw.remove_object(key, object)?;
-                    if last.is_none() {
-                        for stored in Self::in_other_forms(raw, key, object) {
-                            last = raw.remove_object(key, &stored)?.or(last);
-                        }
+    /// As [`Table::lease`]. An object that several leases have added stays while one of them lasts.
+    pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
+        self.table.lease(term)
+    }
+
+    /// As [`Table::acknowledged`].
+    pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
+        self.table.acknowledged(receipt)
+    }
+
+    fn add(&self, call: &'static str, encoded: Result<Packed, EncodeError>) -> Write<'static> {
+        self.table.call(call).plain(encoded, |target, objects| {
+            if let Some(expires) = target.direct() {
+                return target.bag(|raw| raw.add_many(objects.iter(), expires));
+            }
+            let placed: Vec<_> = objects.iter().map(|it| target.raw.place(it.0, it.1)).collect();
+            target.put_many(&placed.iter().map(|it| (&it.0[..], it.1)).collect::<Vec<_>>())
+        })
+    }
+
+    fn remove_encoded(
+        &self,
+        call: &'static str,
+        encoded: Result<Packed, EncodeError>,
+    ) -> Write<'static> {
+        self.table.call(call).each(encoded, RawTable::object_size, |target, key, object| {
+            target.bag(|raw| {
+                let mut last = raw.remove_object(key, object)?;
+                if last.is_none() && raw.is_typed() {
+                    for stored in Self::in_other_forms(raw, key, object) {
+                        last = raw.remove_object(key, &stored)?.or(last);
                     }
-                    Ok(last.into())
-                })
-            },
-        )
+                }
+                Ok(last.into())
+            })
+        })
     }
 
     /// Returns the objects of a key that read as `object`, although another version of the program
@@ -183,26 +185,6 @@ where
         let mut objects = raw.objects(key);
         objects.retain(|stored| is_value::<V>(stored, object));
         objects
-    }
-
-    /// Waits until an earlier write is acknowledged as `ack` requires. [`Acked`] has the receipt of
-    /// a write.
-    ///
-    /// # Errors
-    ///
-    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write goes on
-    /// replicating.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call changes nothing.
-    pub async fn wait(
-        &self,
-        receipt: Receipt,
-        ack: Ack,
-        timeout: Duration,
-    ) -> Result<Acked, AckTimeout> {
-        self.table.wait(receipt, ack, timeout).await
     }
 }
 
@@ -286,23 +268,8 @@ where
         BagKeys { source, from: Bound::Unbounded }
     }
 
-    /// Iterates over the objects for which `wanted` returns true, with their keys. Every object is
-    /// read, and errors are passed on.
-    pub fn filter(
-        &self,
-        mut wanted: impl FnMut(&K, &V) -> bool,
-    ) -> impl Iterator<Item = Result<(K, V), DecodeError>> {
-        self.iter()
-            .filter(move |item| item.as_ref().map_or(true, |(key, object)| wanted(key, object)))
-    }
-
-    /// Returns all objects of this node, with their keys, as [`Table::dump`] does.
-    pub fn dump(&self) -> Vec<(K, V)> {
-        readable(self.iter()).collect()
-    }
-
-    /// Returns all objects of the linked node `node`, with their keys; see
-    /// [`RawTable::remote_dump`]. The bag's timeout is the limit for each part.
+    /// Returns all objects of the linked node `node`, with their keys, as
+    /// [`Table::remote_dump`] does.
     ///
     /// # Errors
     ///
@@ -342,7 +309,7 @@ fn split<'c>(codec: &Codec, composite: &'c [u8]) -> Result<Parts<'c>, DecodeErro
 
 /// Iterates over the keys of a bag, each once.
 struct BagKeys<K> {
-    source: Source<K>,
+    source: Walked<K>,
     from: Bound<Vec<u8>>,
 }
 
@@ -350,7 +317,7 @@ impl<K> Iterator for BagKeys<K> {
     type Item = Result<K, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Source { raw, codec, decode } = &self.source;
+        let Walked { raw, codec, decode } = &self.source;
         let mut found = None;
         let see = |composite: &[u8], _: RawRecord<'_>| {
             found = Some(composite.to_vec());

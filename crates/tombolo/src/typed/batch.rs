@@ -1,6 +1,6 @@
 //! Batches of typed tables: several writes that readers see together or not at all.
 
-use super::Table;
+use super::{Call, Options, Table, Write};
 use crate::codec::{Codec, EncodesAs};
 use crate::model::debug_as;
 use crate::model::error::WriteError;
@@ -10,11 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
 use std::time::{Duration, SystemTime};
-use tombolo_data::Order;
+use tombolo_data::{AtomicOp, Edit, Expiry, Order};
 
 /// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
-/// is written before [`Batch::write`]. [`RawBatch`] describes what readers see, and the limits and
-/// costs of a batch.
+/// is written before [`Batch::write`]. A reader that sees one of them sees all, on every
+/// node that is not [catching up](crate::Node::catching_up). All keys must lie in one fragment.
 #[must_use = "nothing is written before `write`"]
 pub struct Batch<K, V> {
     raw: RawBatch,
@@ -38,7 +38,7 @@ where
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-    /// let seats = node.table::<String, String>("seats").await?;
+    /// let seats = node.open::<tombolo::Table<String, String>>("seats").await?;
     /// let (old, new) = ("12a", "14c");
     /// seats.insert(old, "ada").await?;
     /// // A reader that finds her in the new seat no longer finds her in the old one.
@@ -121,18 +121,25 @@ where
     /// # Errors
     ///
     /// [`WriteError`]; each variant says whether the batch was written.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call makes its write as a whole, or not at all.
-    pub async fn write(self) -> Result<Acked, WriteError> {
-        let table = self.raw.table();
-        if table.is_ordered() {
-            let ops = table.in_turn(|| self.raw.operations()).await?;
-            return Ok(table.operate(&ops, Order::Table, self.ack, self.timeout).await?.0);
-        }
-        let receipt = table.in_turn(|| self.raw.make()).await?;
-        Ok(table.all_acknowledged(&receipt.into(), self.ack, self.timeout).await?)
+    pub fn write(self) -> Write<'static> {
+        let table = self.raw.table().clone();
+        Call(&table, "batch", Options::new(self.ack, self.timeout)).write(
+            self.raw,
+            |batch, mut options| async move {
+                let table = batch.table();
+                if table.is_ordered() || options.lease.is_some() || options.has_expiry() {
+                    let given = options;
+                    let ops = options.in_turn(table, || operations(&batch, given)).await?;
+                    return Ok(options.operate(table, &ops, Order::Table).await?.0);
+                }
+                let receipt = options.in_turn(table, || batch.make()).await?;
+                Ok(table.all_acknowledged(&receipt.into(), options.ack, options.timeout).await?)
+            },
+            |batch, options, within| {
+                within.apply(batch.table(), &operations(&batch, options)?, options)?;
+                Ok(Acked::default())
+            },
+        )
     }
 
     fn put<Q, W>(
@@ -150,4 +157,15 @@ where
         self.raw = self.raw.insert(&key, &value, expires);
         Ok(self)
     }
+}
+
+/// Returns the operations of a batch. Values without an expiry of their own get that of the write.
+fn operations(batch: &RawBatch, options: Options) -> Result<Vec<AtomicOp>, WriteError> {
+    let mut ops = batch.operations()?;
+    for op in &mut ops {
+        if let Edit::Put { expiry: expiry @ Expiry::Default, .. } = &mut op.edit {
+            *expiry = options.expiry;
+        }
+    }
+    Ok(ops)
 }

@@ -33,7 +33,7 @@ where
     /// # use tombolo::Node;
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
     /// // The key is the user, and the node that the user is connected to.
-    /// let sessions = node.table::<(String, String), u32>("sessions").await?;
+    /// let sessions = node.open::<tombolo::Table<(String, String), u32>>("sessions").await?;
     /// sessions.remove_when_down(|node, (_user, home), _| home == node);
     /// # Ok(())
     /// # }

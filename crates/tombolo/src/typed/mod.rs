@@ -4,40 +4,39 @@ mod atomic;
 mod bag;
 mod batch;
 mod cleaning;
+mod conflicts;
 mod ordered;
 mod pending;
 mod prefix;
 mod read;
-mod record;
 mod target;
 mod transaction;
 mod walk;
 mod write;
 
-pub use atomic::Compared;
 pub use bag::Bag;
 pub use batch::Batch;
-pub use pending::{Insert, Write};
+pub use pending::Write;
+pub(crate) use pending::{Call, Options};
 pub use prefix::BeginsWith;
 pub use read::Ref;
-pub use record::{Record, Records};
 pub use transaction::Transaction;
-pub use write::Replaced;
+pub(crate) use transaction::{Readable, Source};
 
 use crate::codec::Codec;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::model::receipt::Ack;
+use crate::model::receipt::{Ack, Receipt};
 use crate::table::RawTable;
 use crate::table::freshness::Stale;
+use crate::table::lease::Lease;
 use crate::table::pause::PauseGuard;
-use pending::Options;
 use std::marker::PhantomData;
 use std::time::Duration;
-use tombolo_status::Freshness;
 
 /// A replicated table from `K` to `V`: `kind=set`, or `kind=ordered_set` for ranges.
-/// Cloning a table is cheap, and all clones are the same table.
+/// [`Node::open`](crate::Node::open) opens it. Cloning is cheap, and all clones are the same table.
+/// `S` is the source of its reads: this node's copy, or a [transaction](Transaction::read).
 ///
 /// # Types that can be stored
 ///
@@ -81,9 +80,9 @@ use tombolo_status::Freshness;
 ///
 /// A program that rewrites a value drops the fields that it does not know. A value that does not
 /// fit the type is a [`DecodeError`](crate::DecodeError) with its key, never another value. It
-/// stays in the table: [`Table::take`], [`Table::update`] and transactions that read it fail, and
-/// [`Table::dump`] leaves it out.
-pub struct Table<K, V> {
+/// stays in the table: [`Table::take`], [`Table::update`] and transactions that read it fail.
+pub struct Table<K, V, S = ()> {
+    source: S,
     raw: RawTable,
     codec: Codec,
     ack: Ack,
@@ -92,7 +91,7 @@ pub struct Table<K, V> {
     types: PhantomData<fn() -> (K, V)>,
 }
 
-debug_as!(Table<K, V>, table, name: table.raw.name(), len: table.raw.len());
+debug_as!(Table<K, V, S>, table, name: table.raw.name(), len: table.raw.len());
 
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
@@ -100,10 +99,19 @@ impl<K, V> Clone for Table<K, V> {
     }
 }
 
+impl<K, V> Readable for Table<K, V> {
+    type Within<'t> = Table<K, V, Transaction<'t>>;
+
+    fn within<'t>(&self, source: Transaction<'t>) -> Self::Within<'t> {
+        let Table { raw, codec, ack, timeout, types, .. } = self.clone();
+        Table { source, raw, codec, ack, timeout, types }
+    }
+}
+
 impl<K, V> Table<K, V> {
     pub(crate) fn new(raw: RawTable, ack: Ack, timeout: Duration) -> Table<K, V> {
         let codec = raw.codec();
-        Table { raw, codec, ack, timeout, types: PhantomData }
+        Table { source: (), raw, codec, ack, timeout, types: PhantomData }
     }
 
     /// Returns the same table with other defaults: its writes wait for `ack`, for at most
@@ -114,7 +122,8 @@ impl<K, V> Table<K, V> {
     }
 
     /// Returns the underlying table of bytes.
-    pub fn raw(&self) -> &RawTable {
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn raw(&self) -> &RawTable {
         &self.raw
     }
 
@@ -133,19 +142,15 @@ impl<K, V> Table<K, V> {
         self.raw.barrier(self.timeout).await.map(|()| self)
     }
 
-    /// Pauses the table on this node, as [`RawTable::pause`] does: writes wait in their order until
-    /// the last guard is dropped. A write whose own timeout ends before that changes nothing and
-    /// fails with [`WriteError::Paused`].
+    /// Pauses the table on this node: writes wait in their order until the last guard is dropped,
+    /// and those of other nodes arrive after that. A write whose own timeout ends before changes
+    /// nothing and fails with [`WriteError::Paused`].
     pub fn pause(&self) -> PauseGuard {
         self.raw.pause()
     }
 
-    /// As [`RawTable::freshness`].
-    pub fn freshness(&self) -> Freshness {
-        self.raw.freshness()
-    }
-
-    /// As [`RawTable::fresh_within`].
+    /// Checks that this node has every write that is older than `bound`. It takes the locks of node
+    /// and table for a moment, so it is not for every read.
     ///
     /// # Errors
     ///
@@ -154,8 +159,34 @@ impl<K, V> Table<K, V> {
         self.raw.fresh_within(bound)
     }
 
-    /// Returns the default options for writes to this table.
-    fn options(&self) -> Options {
-        Options::new(self.ack, self.timeout)
+    /// Takes a lease for `term`, or at least 100 ms. The records that are written
+    /// [with it](Write::lease) vanish on all nodes when it ends.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::Invalid`] unless the table has [`OwnerDown::Hide`](crate::OwnerDown::Hide),
+    /// [`WriteError::Fragments`] if it has several fragments, and those of a write.
+    pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
+        self.call("lease").write_alone(move |raw, mut options| async move {
+            options.in_turn(&raw, || Ok(())).await?;
+            Lease::take(raw, term, options.ack, options.timeout).await
+        })
+    }
+
+    /// Waits until an earlier write is acknowledged as [`Write::ack`] requires. The receipt comes
+    /// from its [`Acked`](crate::Acked), or from its [`WriteError::Timeout`].
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::Timeout`]. The write goes on replicating.
+    pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
+        self.call("acknowledged").write_alone(move |raw, it| async move {
+            Ok(raw.acknowledged(receipt, it.ack, it.timeout).await?)
+        })
+    }
+
+    #[inline]
+    fn call(&self, name: &'static str) -> Call<'_> {
+        Call(&self.raw, name, Options::new(self.ack, self.timeout))
     }
 }

@@ -1,22 +1,22 @@
 //! Writes as futures.
 
-use super::target::{Previous, Target};
-use crate::codec::EncodeError;
-use crate::codec::packed::Packed;
-use crate::model::debug_as;
+use super::Transaction;
+use crate::clock::{moment, now};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
-use std::future::Future;
+use crate::table::lease::{self, Lease};
+use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
-use tombolo_data::Expiry;
+use tombolo_core::LeaseId;
+use tombolo_data::{self as data, AtomicOp, AtomicResult, Expiry, Order, TransactionError};
 use tombolo_platform::timer::timeout;
-use tombolo_store::Spot;
+use tracing::Span;
 
-/// Options of a write: acknowledgements, timeout and expiry.
+/// Options of a write: acknowledgements, timeout, expiry and owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) ack: Ack,
@@ -24,48 +24,115 @@ pub(crate) struct Options {
     /// True if the caller set a timeout for this write. That timeout also covers the wait for a
     /// paused or unfilled table.
     in_time: bool,
-    pub(super) expiry: Expiry,
+    pub(crate) expiry: Expiry,
+    /// True if the caller has chosen an expiry, which may be none.
+    has_own_expiry: bool,
+    pub(super) lease: Option<LeaseId>,
 }
 
 impl Options {
     pub(crate) fn new(ack: Ack, timeout: Duration) -> Options {
-        Options { ack, timeout, in_time: false, expiry: Expiry::Default }
+        Options {
+            ack,
+            timeout,
+            in_time: false,
+            expiry: Expiry::Default,
+            has_own_expiry: false,
+            lease: None,
+        }
+    }
+
+    pub(crate) fn has_expiry(&self) -> bool {
+        self.expiry != Expiry::Default
+    }
+
+    /// Calls `write` when it is this writer's turn. A timeout of the caller limits that wait, and
+    /// is then reduced by it.
+    #[inline]
+    pub(super) async fn in_turn<R>(
+        &mut self,
+        raw: &RawTable,
+        write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
+        if !self.in_time {
+            return raw.in_turn(write).await;
+        }
+        let begun = Instant::now();
+        // `write` awaits nothing, so the timeout can only end the wait before it.
+        let made = timeout(self.timeout, raw.in_turn(write)).await;
+        self.timeout = self.timeout.saturating_sub(begun.elapsed());
+        made.map_err(|_| raw.waited_for())?
+    }
+
+    /// Executes an operation in a transaction, with the lease if there is one.
+    pub(super) fn apply(
+        &self,
+        at: &mut data::Transaction<'_>,
+        op: &AtomicOp,
+    ) -> Result<AtomicResult, TransactionError> {
+        match self.lease {
+            None => at.apply(op),
+            Some(id) => at.with_lease(lease::USER, id, |at| at.apply(op)),
+        }
+    }
+
+    /// Executes operations together, and waits for acknowledgements. Returns the first result.
+    pub(crate) async fn operate(
+        self,
+        raw: &RawTable,
+        ops: &[AtomicOp],
+        order: Order,
+    ) -> Result<(Acked, Option<AtomicResult>), WriteError> {
+        let Options { ack, timeout, lease, .. } = self;
+        let run = |at: &mut data::Transaction<'_>| {
+            let results = ops.iter().map(|op| self.apply(at, op));
+            Ok::<Vec<_>, WriteError>(results.collect::<Result<_, _>>()?)
+        };
+        // An operation cannot name an owner, so the writes of a lease travel as a proposal.
+        let part = raw.part(&[]);
+        let (acked, results) = match (lease, order) {
+            (None, _) => raw.operate(ops, order, ack, timeout).await?,
+            (_, Order::Table) => Box::pin(raw.write_with(part, ack, timeout, run)).await?,
+            (_, Order::Leader) => Box::pin(raw.propose(part, ack, timeout, run)).await?,
+        };
+        Ok((acked, results.into_iter().next()))
     }
 }
 
 pin_project_lite::pin_project! {
-    /// State of a write: a closure before the first poll, a future after it. Both share one
-    /// allocation.
+    /// State of a write: its data and closures before the first poll, a future after it. Both share
+    /// one allocation.
     #[project = Stage]
-    enum Making<P, F> {
-        Planned { plan: Option<P> },
+    enum Making<D, R, J, F> {
+        Planned { plan: Option<(D, R, J)> },
         Running { #[pin] running: F },
     }
 }
 
-trait Make<T>: Send {
+trait Make<T, E>: Send {
     /// Begins the write with these options, unless it has begun, and polls it.
-    fn make(
-        self: Pin<&mut Self>,
-        options: Options,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<T, WriteError>>;
+    fn make(self: Pin<&mut Self>, options: Options, cx: &mut Context<'_>) -> Poll<Result<T, E>>;
+
+    /// Makes the write as a part of a transaction.
+    fn join(self: Pin<&mut Self>, options: Options, within: Transaction<'_>) -> Result<T, E>;
 }
 
-impl<T, P, F> Make<T> for Making<P, F>
+impl<T, E, D, R, J, F> Make<T, E> for Making<D, R, J, F>
 where
-    P: FnOnce(Options) -> F + Send,
-    F: Future<Output = Result<T, WriteError>> + Send,
+    D: Send,
+    R: FnOnce(D, Options) -> F + Send,
+    J: FnOnce(D, Options, Transaction<'_>) -> Result<T, E> + Send,
+    F: Future<Output = Result<T, E>> + Send,
 {
     fn make(
         mut self: Pin<&mut Self>,
         options: Options,
         context: &mut Context<'_>,
-    ) -> Poll<Result<T, WriteError>> {
+    ) -> Poll<Result<T, E>> {
         if let Stage::Planned { plan } = self.as_mut().project()
-            && let Some(plan) = plan.take()
+            && let Some((data, run, _)) = plan.take()
         {
-            self.set(Making::Running { running: plan(options) });
+            self.set(Making::Running { running: run(data, options) });
         }
         match self.project() {
             Stage::Running { running } => running.poll(context),
@@ -73,12 +140,21 @@ where
             Stage::Planned { .. } => Poll::Pending,
         }
     }
+
+    fn join(self: Pin<&mut Self>, options: Options, within: Transaction<'_>) -> Result<T, E> {
+        let plan = if let Stage::Planned { plan } = self.project() { plan.take() } else { None };
+        let (data, _, join) = plan.expect("a write that was polled cannot join a transaction");
+        join(data, options, within)
+    }
 }
 
 /// A write that is made when it is awaited, and resolves when it is acknowledged.
 ///
-/// The write owns its data, so it can be awaited in place, sent to another task, or joined with
-/// others.
+/// Every write of every handle is one of these. It owns its data, so it can be awaited in place,
+/// sent to another task, [waited for](Write::wait) by a thread, or made a part of a
+/// [transaction](Transaction::write). Its options have no effect once it was polled.
+///
+/// It runs in the `tracing` span `write`, of level `DEBUG`, with the fields `call` and `table`.
 ///
 /// # Cancel safety
 ///
@@ -102,7 +178,7 @@ where
 /// # use std::time::Duration;
 /// # use tombolo::{Ack, Node};
 /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-/// let scores = node.table::<String, u32>("scores").await?;
+/// let scores = node.open::<tombolo::Table<String, u32>>("scores").await?;
 ///
 /// // In place, saying how it waits.
 /// scores.insert("ada", &1).ack(Ack::Local).await?;
@@ -120,230 +196,148 @@ where
 /// # }
 /// ```
 #[must_use = "nothing is written before it is awaited"]
-pub struct Write<T = Acked> {
+pub struct Write<'a, T = Acked, E = WriteError> {
     options: Options,
-    making: Pin<Box<dyn Make<T>>>,
+    span: Span,
+    making: Pin<Box<dyn Make<T, E> + 'a>>,
 }
 
-debug_as!(Write<T>, write, options: write.options);
+impl<T, E> fmt::Debug for Write<'_, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Write").field("options", &self.options).finish_non_exhaustive()
+    }
+}
 
-impl<T> Write<T> {
-    pub(crate) fn new<F>(
-        options: Options,
-        plan: impl FnOnce(Options) -> F + Send + 'static,
-    ) -> Write<T>
+/// The call that has made a write: its table, its name, and the defaults of its handle.
+pub(crate) struct Call<'t>(pub(crate) &'t RawTable, pub(crate) &'static str, pub(crate) Options);
+
+impl Call<'_> {
+    /// Returns a write of `data`. Either `run` makes it by itself, or `join` in a transaction.
+    #[inline]
+    pub(crate) fn write<'a, T, E, D: Send + 'a, F>(
+        self,
+        data: D,
+        run: impl FnOnce(D, Options) -> F + Send + 'a,
+        join: impl FnOnce(D, Options, Transaction<'_>) -> Result<T, E> + Send + 'a,
+    ) -> Write<'a, T, E>
     where
-        F: Future<Output = Result<T, WriteError>> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'a,
     {
-        Write { options, making: Box::pin(Making::Planned { plan: Some(plan) }) }
+        let Call(raw, call, options) = self;
+        let span = tracing::debug_span!("write", call, table = raw.name());
+        Write { options, span, making: Box::pin(Making::Planned { plan: Some((data, run, join)) }) }
     }
 
-    /// Sets the nodes that the write waits for. This has no effect once the write was polled.
-    pub fn ack(self, ack: Ack) -> Write<T> {
-        self.with(|options| options.ack = ack)
+    /// Returns a write that cannot be a part of a transaction.
+    pub(crate) fn write_alone<'a, T, E, F>(
+        self,
+        run: impl FnOnce(RawTable, Options) -> F + Send + 'a,
+    ) -> Write<'a, T, E>
+    where
+        F: Future<Output = Result<T, E>> + Send + 'a,
+    {
+        let Call(raw, call, _) = self;
+        self.write(raw.clone(), run, move |_, _, _| panic!("`{call}` cannot join a transaction"))
+    }
+}
+
+impl<T, E> Write<'_, T, E> {
+    /// Sets the nodes that the write waits for.
+    pub fn ack(mut self, ack: Ack) -> Self {
+        self.options.ack = ack;
+        self
     }
 
     /// Sets one time limit for both waits: for a paused table, and for acknowledgements. The error
     /// of a timeout says whether the write was made, and which nodes have it; a write that was made
-    /// stays. A timeout of 200 ms or more may be exceeded by up to 100 ms. This has no effect once
-    /// the write was polled.
-    pub fn timeout(self, timeout: Duration) -> Write<T> {
-        self.with(|options| {
-            options.timeout = timeout;
-            options.in_time = true;
-        })
-    }
-
-    fn with(mut self, change: impl FnOnce(&mut Options)) -> Write<T> {
-        change(&mut self.options);
+    /// stays. A timeout of 200 ms or more may be exceeded by up to 100 ms.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = timeout;
+        self.options.in_time = true;
         self
     }
-}
 
-impl Write {
-    /// Makes the write wait until a strict table is up to date, because it begins with a local
-    /// read.
-    pub(super) fn after_barrier(self, raw: &RawTable) -> Write {
-        if !raw.is_strict() {
-            return self;
+    /// Sets the time from the write to the expiry of its values, in place of the table's TTL. In a
+    /// [`Database`](crate::Database) the whole key expires, and gets that expiry in the same step.
+    /// Each node hides a record by itself from its expiry on; nothing is sent for that.
+    ///
+    /// Without an expiry, a new value has the table's TTL. A write that depends on the old value,
+    /// such as an update, an increment or a push, keeps the old expiry.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    /// # use std::time::{Duration, SystemTime};
+    /// let codes: tombolo::Table<String, u32> = node.open("codes").await?;
+    /// codes.insert("ada", &4711).ttl(Duration::from_secs(60)).await?;
+    /// codes.insert("ada", &4712).keep_ttl().await?;
+    /// assert!(codes.remaining("ada").is_some_and(|left| left <= Duration::from_secs(60)));
+    ///
+    /// codes.insert("grace", &1).until(SystemTime::UNIX_EPOCH).await?;
+    /// assert_eq!(codes.get("grace")?, None);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.expiring(Expiry::In(ttl))
+    }
+
+    /// Does the same as [`Write::ttl`], with the time at which the values expire.
+    pub fn until(self, at: SystemTime) -> Self {
+        self.expiring(Expiry::At(at))
+    }
+
+    /// Keeps the expiry that the key has. [`Write::ttl`] then applies only to a key without one, as
+    /// the window of a rate limiter needs it.
+    pub fn keep_ttl(mut self) -> Self {
+        self.options.expiry = match self.options.expiry {
+            Expiry::Default | Expiry::Keep => Expiry::Keep,
+            Expiry::In(ttl) | Expiry::KeepOr(ttl) => Expiry::KeepOr(ttl),
+            Expiry::At(at) => Expiry::KeepOr(at.duration_since(moment(now())).unwrap_or_default()),
+        };
+        self
+    }
+
+    /// Makes the written values end with `lease`. If that has ended, or is one of another table,
+    /// a write of a value fails with [`WriteError::Invalid`], and changes nothing.
+    pub fn lease(mut self, lease: &Lease) -> Self {
+        self.options.lease = Some(lease.id());
+        self
+    }
+
+    /// Makes the write, and blocks the thread until it resolves. It needs no runtime. Never call it
+    /// on the runtime of a node that runs [there](crate::NodeBuilder::on_current_runtime).
+    ///
+    /// # Errors
+    ///
+    /// Those of the awaited write.
+    pub fn wait(self) -> Result<T, E> {
+        tombolo_platform::task::block_on(self)
+    }
+
+    pub(crate) fn expiring(mut self, expiry: Expiry) -> Self {
+        let keeps = matches!(self.options.expiry, Expiry::Keep | Expiry::KeepOr(_));
+        self.options.expiry = expiry;
+        self.options.has_own_expiry = true;
+        if keeps { self.keep_ttl() } else { self }
+    }
+
+    /// Makes the write in a transaction, whose options `outer` apply where the write has none.
+    pub(super) fn join(mut self, outer: Options, within: Transaction<'_>) -> Result<T, E> {
+        self.options.lease = self.options.lease.or(outer.lease);
+        if !self.options.has_own_expiry {
+            self = self.expiring(outer.expiry);
         }
-        let raw = raw.clone();
-        Write::new(self.options, move |options| async move {
-            raw.barrier(options.timeout).await?;
-            Write { options, ..self }.await
-        })
+        self.making.as_mut().join(self.options, within)
     }
 }
 
-impl<T> Future for Write<T> {
-    type Output = Result<T, WriteError>;
+impl<T, E> Future for Write<'_, T, E> {
+    type Output = Result<T, E>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let options = self.options;
-        self.making.as_mut().make(options, context)
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Write { options, span, making } = self.get_mut();
+        span.in_scope(|| making.as_mut().make(*options, context))
     }
 }
-
-/// A [`Write`] of values, whose expiry can be set. It is as [safe to drop](Write#cancel-safety).
-///
-/// Each node hides a record by itself from its expiry on; nothing is sent for that.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use std::time::{Duration, SystemTime};
-/// # use tombolo::Node;
-/// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-/// let codes = node.table::<String, u32>("codes").await?;
-/// codes.insert("ada", &4711).ttl(Duration::from_secs(60)).await?;
-/// assert!(codes.remaining("ada") <= Some(Duration::from_secs(60)));
-///
-/// codes.insert("grace", &1).until(SystemTime::UNIX_EPOCH).await?;
-/// assert_eq!(codes.get("grace")?, None);
-/// # Ok(())
-/// # }
-/// ```
-#[must_use = "nothing is written before it is awaited"]
-pub struct Insert<T = Acked>(Write<T>);
-
-debug_as!(Insert<T>, insert, options: insert.0.options);
-
-impl<T> Insert<T> {
-    pub(crate) fn new(write: Write<T>) -> Insert<T> {
-        Insert(write)
-    }
-
-    /// Returns the write without the methods that set an expiry.
-    pub(super) fn into_write(self) -> Write<T> {
-        self.0
-    }
-
-    /// Sets the time from the write to the expiry of its values. It replaces the table's TTL.
-    pub fn ttl(self, ttl: Duration) -> Insert<T> {
-        Insert(self.0.with(|options| options.expiry = Expiry::In(ttl)))
-    }
-
-    /// Sets the time at which the values expire. It replaces the table's TTL.
-    pub fn until(self, at: SystemTime) -> Insert<T> {
-        Insert(self.0.with(|options| options.expiry = Expiry::At(at)))
-    }
-
-    /// As [`Write::ack`].
-    pub fn ack(self, ack: Ack) -> Insert<T> {
-        Insert(self.0.ack(ack))
-    }
-
-    /// As [`Write::timeout`].
-    pub fn timeout(self, timeout: Duration) -> Insert<T> {
-        Insert(self.0.timeout(timeout))
-    }
-}
-
-impl<T> Future for Insert<T> {
-    type Output = Result<T, WriteError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context)
-    }
-}
-
-/// Encoded data of a write.
-pub(super) trait Writes {
-    /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
-    fn arrive(&self, _raw: &RawTable) {}
-}
-
-/// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
-/// The cache miss would otherwise take a quarter of the time to prepare a write.
-pub(super) struct One<R> {
-    pub(super) key: Vec<u8>,
-    pub(super) rest: R,
-    spot: Spot,
-}
-
-impl<R> One<R> {
-    pub(super) fn new(
-        raw: &RawTable,
-        key: Result<Vec<u8>, EncodeError>,
-        rest: impl FnOnce() -> Result<R, EncodeError>,
-    ) -> Result<One<R>, EncodeError> {
-        let key = key?;
-        let spot = raw.part(&key).records().approach(&key);
-        Ok(One { rest: rest()?, key, spot })
-    }
-}
-
-impl One<()> {
-    pub(super) fn of_key(
-        raw: &RawTable,
-        key: Result<Vec<u8>, EncodeError>,
-    ) -> Result<One<()>, EncodeError> {
-        One::new(raw, key, || Ok(()))
-    }
-}
-
-impl<R> Writes for One<R> {
-    fn arrive(&self, raw: &RawTable) {
-        raw.part(&self.key).records().arrive(self.spot);
-    }
-}
-
-impl Writes for Packed {}
-
-/// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the data
-/// in one go: it gets the expiry. `done` makes the output of the write.
-pub(super) fn write<E, T>(
-    raw: &RawTable,
-    options: Options,
-    encoded: Result<E, EncodeError>,
-    apply: impl Fn(&mut Target<'_>, &E, Expiry) -> Applied + Send + Sync + 'static,
-    done: impl FnOnce(Acked, Previous) -> T + Send + 'static,
-) -> Write<T>
-where
-    E: Writes + Send + Sync + 'static,
-{
-    let raw = raw.clone();
-    Write::new(options, move |options| async move {
-        // An encoding error is only returned here, so that callers handle all errors in one place.
-        let encoded = encoded?;
-        encoded.arrive(&raw);
-        let apply = || {
-            let mut target = Target::new(&raw);
-            apply(&mut target, &encoded, options.expiry)?;
-            Ok(target)
-        };
-        let mut left = options.timeout;
-        let target = if options.in_time {
-            let begun = Instant::now();
-            // `apply` awaits nothing, so the timeout can only end the wait before it.
-            let made = timeout(left, raw.in_turn(apply)).await;
-            left = left.saturating_sub(begun.elapsed());
-            made.map_err(|_| raw.waited_for())??
-        } else {
-            raw.in_turn(apply).await?
-        };
-        let (acked, previous) = target.finish(options.ack, left).await?;
-        Ok(done(acked, previous))
-    })
-}
-
-/// Returns a write of many records in one go. If one of them is too large, none is written. `size`
-/// returns the size of a key with its value, and `apply` writes one record.
-pub(super) fn write_all(
-    raw: &RawTable,
-    options: Options,
-    encoded: Result<Packed, EncodeError>,
-    size: fn(&RawTable, &[u8], &[u8]) -> usize,
-    apply: fn(&mut Target<'_>, &[u8], &[u8], Expiry) -> Applied,
-) -> Write {
-    let apply = move |target: &mut Target<'_>, all: &Packed, expiry| {
-        // All sizes are checked before the first write, so that a record that is too large leaves
-        // nothing half done.
-        let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));
-        target.raw.check(sizes.max().unwrap_or_default())?;
-        all.iter().try_for_each(|(key, value)| apply(target, key, value, expiry))
-    };
-    write(raw, options, encoded, apply, |acked, _| acked)
-}
-
-type Applied = Result<(), WriteError>;

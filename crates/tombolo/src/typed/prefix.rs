@@ -57,16 +57,17 @@ where
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Kind, Node};
+    /// # use tombolo::{Definition, Node, Table};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    /// let rooms = node.table_with::<(String, u32), String>("rooms", ordered.clone()).await?;
+    /// let definition = Definition::new("rooms").sorted();
+    /// let rooms: Table<(String, u32), String> = node.open(definition).await?;
     /// rooms.insert(&("lobby".to_owned(), 1), "ada").await?;
     /// rooms.insert(&("lobby".to_owned(), 2), "grace").await?;
     /// rooms.insert(&("lobby 2".to_owned(), 1), "edsger").await?;
     /// assert_eq!(rooms.prefix(&("lobby",))?.count(), 2);
     ///
-    /// let flags = node.table_with::<String, bool>("flags", ordered).await?;
+    /// let definition = Definition::new("flags").sorted();
+    /// let flags: Table<String, bool> = node.open(definition).await?;
     /// flags.insert("shop/new", &true).await?;
     /// assert_eq!(flags.prefix("shop/")?.count(), 1);
     /// # Ok(())
@@ -101,7 +102,7 @@ where
         let mut bytes = self.codec.part_of_key(prefix)?;
         // Strip the terminator of an encoded string, so that the prefix also matches longer
         // strings.
-        bytes.truncate(bytes.len() - K::END);
+        bytes.truncate(bytes.len() - if self.raw.is_typed() { K::END } else { 0 });
         Ok(bytes)
     }
 }

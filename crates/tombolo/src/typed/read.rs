@@ -1,9 +1,9 @@
 //! Reading a typed table.
 
-use super::Table;
-use super::walk::{Decode, Iter, Source};
+use super::walk::{Decode, Iter, Walked};
+use super::{Source, Table};
 use crate::codec::Codec;
-use crate::codec::{DecodeError, EncodesAs, readable};
+use crate::codec::{DecodeError, EncodesAs};
 use crate::table::dump::DumpError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use tombolo_store::Kept;
 
 /// Reads are local: no lock, no network, no await. So they may be stale. In a strict table, a read
 /// after [`Table::latest`] is linearizable: `table.latest().await?.get(key)`.
-impl<K, V> Table<K, V>
+impl<K, V, S: Source> Table<K, V, S>
 where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
@@ -29,7 +29,7 @@ where
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::Node;
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let ages = node.table::<String, u32>("ages").await?;
+    /// let ages = node.open::<tombolo::Table<String, u32>>("ages").await?;
     /// ages.insert("ada", &36).await?;
     /// assert_eq!(ages.get("ada")?, Some(36));
     /// assert_eq!(ages.get("grace")?, None);
@@ -43,38 +43,9 @@ where
         Q: Serialize + ?Sized,
     {
         let read = |key: &[u8]| {
-            self.raw.read(key, |record| record.map(|it| self.codec.decode_value(key, it.value)))
+            self.source.value(&self.raw, key, |value| self.codec.decode_value(key, value))
         };
         self.codec.with_key::<K, _, _>(key, read).flatten().transpose()
-    }
-
-    /// Returns the value of `key` as it is stored, without a copy. [`Ref::decode`] reads it as a
-    /// type that borrows from it, and that may leave out fields.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-    /// #[derive(serde::Serialize, serde::Deserialize)]
-    /// struct Page { title: String, body: String }
-    ///
-    /// #[derive(serde::Deserialize)]
-    /// struct Title<'a> { title: &'a str }
-    ///
-    /// let pages = node.table::<String, Page>("pages").await?;
-    /// pages.insert("/", &Page { title: "Home".into(), body: "…".into() }).await?;
-    /// let page = pages.get_ref("/").ok_or("it was inserted above")?;
-    /// assert_eq!(page.decode::<Title>()?.title, "Home");
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn get_ref<Q>(&self, key: &Q) -> Option<Ref<'_>>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let record = self.codec.with_key::<K, _, _>(key, |key| self.raw.part(key).get(key))??;
-        Some(Ref { record, codec: &self.codec })
     }
 
     /// True if `key` holds a value. The value is not decoded.
@@ -84,8 +55,8 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.codec.with_key::<K, _, _>(key, |key| self.raw.read(key, |it| it.is_some()))
-            == Some(true)
+        let read = |key: &[u8]| self.source.value(&self.raw, key, |_| ());
+        self.codec.with_key::<K, _, _>(key, read).flatten().is_some()
     }
 
     /// Returns the time until the value of `key` expires. `None` if the key holds nothing, or if
@@ -95,10 +66,10 @@ where
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use std::time::Duration;
-    /// # use tombolo::{Declaration, Node};
+    /// # use tombolo::{Definition, Node, Table};
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let minute = Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::default() };
-    /// let codes = node.table_with::<String, u32>("codes", minute).await?;
+    /// let definition = Definition::new("codes").ttl(Duration::from_secs(60));
+    /// let codes: Table<String, u32> = node.open(definition).await?;
     /// codes.insert("ada", &4711).await?;
     /// assert!(codes.remaining("ada") <= Some(Duration::from_secs(60)));
     /// codes.touch("ada", Duration::from_secs(600)).await?;
@@ -112,9 +83,42 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let key = self.codec.key::<K, _>(key).ok()?;
-        let expires = self.raw.read(&key, |record| record.and_then(|record| record.expires))?;
-        Some(self.raw.time_until(expires))
+        self.source.remaining(&self.raw, &self.codec.key::<K, _>(key).ok()?)
+    }
+}
+
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Returns the value of `key` as it is stored, without a copy. [`Ref::decode`] reads it as a
+    /// type that borrows from it, and that may leave out fields.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Page { title: String, body: String }
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Title<'a> { title: &'a str }
+    ///
+    /// let pages = node.open::<tombolo::Table<String, Page>>("pages").await?;
+    /// pages.insert("/", &Page { title: "Home".into(), body: "…".into() }).await?;
+    /// let page = pages.get_ref("/").ok_or("it was inserted above")?;
+    /// assert_eq!(page.decode::<Title>()?.title, "Home");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get_ref<Q>(&self, key: &Q) -> Option<Ref<'_>>
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        let record = self.codec.with_key::<K, _, _>(key, |key| self.raw.part(key).get(key))??;
+        Some(Ref { record, codec: &self.codec })
     }
 
     /// Iterates over all records.
@@ -133,7 +137,7 @@ where
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use tombolo::Node;
     /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let ages = node.table::<String, u32>("ages").await?;
+    /// let ages = node.open::<tombolo::Table<String, u32>>("ages").await?;
     /// ages.insert("ada", &36).await?;
     /// ages.insert("grace", &85).await?;
     /// for record in ages.iter() {
@@ -142,7 +146,6 @@ where
     /// }
     /// let names: Result<Vec<String>, _> = ages.keys().collect();
     /// assert_eq!(names?.len(), 2);
-    /// assert_eq!(ages.values().sum::<Result<u32, _>>()?, 121);
     /// # Ok(())
     /// # }
     /// ```
@@ -155,69 +158,8 @@ where
         self.walk(|codec, key, _| codec.decode_key(key))
     }
 
-    /// Iterates over all values. Keys are not decoded.
-    pub fn values(&self) -> impl Iterator<Item = Result<V, DecodeError>> + use<K, V> {
-        self.walk(|codec, key, value| codec.decode_value(key, value))
-    }
-
-    /// Iterates over the records for which `wanted` returns true; other systems call this `match`.
-    /// Every record is read, and errors are passed on.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::Node;
-    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let places = node.table::<(String, u32), String>("places").await?;
-    /// places.insert(&("hall".to_owned(), 1), "ada").await?;
-    /// places.insert(&("hall".to_owned(), 2), "grace").await?;
-    /// places.insert(&("tower".to_owned(), 1), "ada").await?;
-    ///
-    /// assert_eq!(places.filter(|(room, _), who| room == "hall" && who == "ada").count(), 1);
-    /// assert!(places.find(|_, who| who == "edsger").is_none());
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[doc(alias = "match")]
-    #[doc(alias = "select")]
-    pub fn filter(
-        &self,
-        mut wanted: impl FnMut(&K, &V) -> bool,
-    ) -> impl Iterator<Item = Result<(K, V), DecodeError>> {
-        self.iter()
-            .filter(move |item| item.as_ref().map_or(true, |(key, value)| wanted(key, value)))
-    }
-
-    /// Returns a record for which `wanted` returns true: the first one in an ordered table, any one
-    /// in others. Records of another type are left out, as by [`Table::dump`].
-    pub fn find(&self, wanted: impl FnMut(&K, &V) -> bool) -> Option<(K, V)> {
-        readable(self.filter(wanted)).next()
-    }
-
-    /// Returns all records of this node. [`Table::iter`] does not hold them all in memory at once;
-    /// [`Table::remote_dump`] reads another node.
-    ///
-    /// A record that is not a `(K, V)` is left out, with a warning in the log. [`Table::iter`] has
-    /// an error with the key for each of them.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::Node;
-    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let ages = node.table::<String, u32>("ages").await?;
-    /// ages.insert("ada", &36).await?;
-    /// assert_eq!(ages.dump(), [("ada".to_owned(), 36)]);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn dump(&self) -> Vec<(K, V)> {
-        readable(self.iter()).collect()
-    }
-
-    /// Returns all records of the linked node `node`, read over the link; see
-    /// [`RawTable::remote_dump`](crate::raw::RawTable::remote_dump). The table's timeout is the
-    /// limit for each part.
+    /// Returns all records of the linked node `node`, read over the link in parts of 256 KiB. The
+    /// table's timeout is the limit for each part. Records of other types are left out.
     ///
     /// # Errors
     ///
@@ -230,9 +172,9 @@ where
     /// # let any = "127.0.0.1:0".parse()?;
     /// # let a = Node::builder().name("a").listen(any).start().await?;
     /// # let b = Node::builder().name("b").listen(any).join([a.status().address]).start().await?;
-    /// let ages = b.table::<String, u32>("ages").await?;
+    /// let ages = b.open::<tombolo::Table<String, u32>>("ages").await?;
     /// ages.insert("ada", &36).await?;
-    /// assert_eq!(ages.remote_dump("a").await?, ages.dump());
+    /// assert_eq!(ages.remote_dump("a").await?, [("ada".to_owned(), 36)]);
     /// # Ok(())
     /// # }
     /// ```
@@ -266,8 +208,8 @@ where
         Iter::new(self.source(decode))
     }
 
-    pub(super) fn source<T>(&self, decode: Decode<T>) -> Source<T> {
-        Source { raw: self.raw.clone(), codec: self.codec.clone(), decode }
+    pub(super) fn source<T>(&self, decode: Decode<T>) -> Walked<T> {
+        Walked { raw: self.raw.clone(), codec: self.codec.clone(), decode }
     }
 }
 

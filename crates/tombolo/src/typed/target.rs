@@ -1,64 +1,67 @@
-//! The place at which the writes of a typed table are made.
+//! The place at which the plain writes of tables and bags are made.
 
+use super::pending::{Call, Options, Write};
 use crate::clock::{millis, moment, now};
+use crate::codec::EncodeError;
+use crate::codec::packed::Packed;
 use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, Acked};
+use crate::model::receipt::Acked;
 use crate::table::RawTable;
 use crate::table::fragments::LastWrites;
-use std::time::{Duration, SystemTime};
-use tombolo_data::{AtomicOp, AtomicResult, Edit, Expiry, Order, Transaction};
+use std::time::SystemTime;
+use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
+use tombolo_store::Spot;
 
 /// The writes of one call. An `eventual` table takes each at once. Those of an `ordered` table go
 /// to the leader as operations, which no other writer can make fail.
 pub(super) struct Target<'t> {
     pub(super) raw: &'t RawTable,
-    /// The operations for the leader. `None` in an `eventual` table.
-    ordered: Option<Vec<AtomicOp>>,
+    pub(super) expiry: Expiry,
+    /// The operations that are executed together at the end. `None` if each is made at once.
+    ops: Option<Vec<AtomicOp>>,
     last: LastWrites,
-    result: Option<AtomicResult>,
 }
 
-/// The string that the last operation replaced, if it asked for that.
-pub(super) type Previous = Option<Box<[u8]>>;
-
-type Done<T = ()> = Result<T, WriteError>;
-
-/// Returns the expiry of a value that this node writes now. With `None` the table's TTL applies.
-#[inline]
-pub(super) fn by_own_clock(expiry: Expiry) -> Option<SystemTime> {
-    match expiry {
-        Expiry::Default => None,
-        Expiry::In(ttl) => Some(moment(now().plus(millis(ttl)))),
-        Expiry::At(at) => Some(at),
-        Expiry::Keep | Expiry::KeepOr(_) => unreachable!("no write has such an option"),
-    }
-}
+type Done = Result<(), WriteError>;
 
 impl Target<'_> {
     #[inline]
-    pub(super) fn new(raw: &RawTable) -> Target<'_> {
-        let ordered = raw.is_ordered().then(Vec::new);
-        Target { raw, ordered, last: LastWrites::default(), result: None }
+    fn new(raw: &RawTable, expiry: Expiry, collects: bool) -> Target<'_> {
+        Target { raw, expiry, ops: collects.then(Vec::new), last: LastWrites::default() }
+    }
+
+    /// Returns the expiry of a value that this node can write without an operation, or `None` if it
+    /// cannot. With `Some(None)` the table's TTL applies.
+    #[inline]
+    pub(super) fn direct(&self) -> Option<Option<SystemTime>> {
+        match self.expiry {
+            _ if self.ops.is_some() => None,
+            Expiry::Default => Some(None),
+            Expiry::In(ttl) => Some(Some(moment(now().plus(millis(ttl))))),
+            Expiry::At(at) => Some(Some(at)),
+            Expiry::Keep | Expiry::KeepOr(_) => None,
+        }
     }
 
     #[inline]
-    pub(super) fn put(&mut self, key: &[u8], value: &[u8], expiry: Expiry) -> Done {
-        if self.ordered.is_some() {
-            let put = Edit::Put { value: value.into(), expiry };
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> Done {
+        let Some(expires) = self.direct() else {
+            let put = Edit::Put { value: value.into(), expiry: self.expiry };
             return self.execute(AtomicOp::new(key, put));
-        }
-        self.raw.put_record(key, value, by_own_clock(expiry)).map(|receipt| self.last.note(receipt))
+        };
+        self.raw.put_record(key, value, expires).map(|receipt| self.last.note(receipt))
     }
 
-    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])], expiry: Expiry) -> Done {
-        if self.ordered.is_some() {
-            return all.iter().try_for_each(|(key, value)| self.put(key, value, expiry));
-        }
-        self.raw.put_many(all, by_own_clock(expiry)).map(|writes| self.last = writes)
+    pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])]) -> Done {
+        let Some(expires) = self.direct() else {
+            self.raw.check(all.iter().map(|it| it.0.len() + it.1.len()).max().unwrap_or(0))?;
+            return all.iter().try_for_each(|(key, value)| self.put(key, value));
+        };
+        self.raw.put_many(all, expires).map(|writes| self.last = writes)
     }
 
     pub(super) fn delete(&mut self, key: &[u8]) -> Done {
-        if self.ordered.is_some() {
+        if self.ops.is_some() {
             return self.execute(AtomicOp::new(key, Edit::Delete));
         }
         self.raw.remove(key).map(|receipt| self.last.extend(receipt))
@@ -66,38 +69,122 @@ impl Target<'_> {
 
     /// Reads and changes a key in one step.
     pub(super) fn execute(&mut self, op: AtomicOp) -> Done {
-        if let Some(ops) = &mut self.ordered {
+        if let Some(ops) = &mut self.ops {
             ops.push(op);
             return Ok(());
         }
-        let run = |transaction: &mut Transaction<'_>| Done::Ok(transaction.apply(&op)?);
-        let (receipt, result) = self.raw.transact_in(self.raw.part(&op.key), Order::Table, run)?;
+        let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.apply(&op)?);
+        let (receipt, _) = self.raw.transact_in(self.raw.part(&op.key), Order::Table, run)?;
         self.last.extend(receipt);
-        self.result = Some(result);
         Ok(())
     }
 
-    /// Makes a write to a bag, which is never `ordered`.
-    pub(super) fn bag(&mut self, write: impl FnOnce(&RawTable) -> Done<LastWrites>) -> Done {
+    /// Makes a write to a bag at once. A bag is never `ordered`, and has no transactions.
+    pub(super) fn bag(
+        &mut self,
+        write: impl FnOnce(&RawTable) -> Result<LastWrites, WriteError>,
+    ) -> Done {
         write(self.raw).map(|writes| self.last.extend(writes.iter()))
     }
 
-    /// Has the leader execute the operations, if there are any, and waits for acknowledgements.
-    pub(super) async fn finish(
-        self,
-        ack: Ack,
-        timeout: Duration,
-    ) -> Result<(Acked, Previous), WriteError> {
-        let (acked, result) = match self.ordered {
-            None => (self.raw.all_acknowledged(&self.last, ack, timeout).await?, self.result),
-            Some(ops) => {
-                // Boxed, because this future is large and most tables never need it.
-                let operate = self.raw.operate(&ops, Order::Table, ack, timeout);
-                let (acked, mut results) = Box::pin(operate).await?;
-                (acked, results.pop())
-            }
+    /// Executes the operations, if there are any, and waits for acknowledgements.
+    async fn finish(self, options: Options) -> Result<Acked, WriteError> {
+        let Some(ops) = self.ops.filter(|ops| !ops.is_empty()) else {
+            return Ok(self.raw.all_acknowledged(&self.last, options.ack, options.timeout).await?);
         };
-        let Some(AtomicResult::Done(previous)) = result else { return Ok((acked, None)) };
-        Ok((acked, previous))
+        // Boxed, because this future is large and most tables never need it.
+        Ok(Box::pin(options.operate(self.raw, &ops, Order::Table)).await?.0)
+    }
+}
+
+/// Encoded data of a write.
+pub(super) trait Writes {
+    /// Prefetches the record when the write begins. Its slot in the map was prefetched earlier.
+    fn arrive(&self, _raw: &RawTable) {}
+}
+
+/// Data of a write to one key. The key's slot in the map is prefetched while the rest is encoded.
+/// The cache miss would otherwise take a quarter of the time to prepare a write.
+pub(super) struct One<R> {
+    pub(super) key: Vec<u8>,
+    pub(super) rest: R,
+    spot: Spot,
+}
+
+impl<R> One<R> {
+    pub(super) fn new(
+        raw: &RawTable,
+        key: Result<Vec<u8>, EncodeError>,
+        rest: impl FnOnce() -> Result<R, EncodeError>,
+    ) -> Result<One<R>, EncodeError> {
+        let key = key?;
+        let spot = raw.part(&key).records().approach(&key);
+        Ok(One { rest: rest()?, key, spot })
+    }
+}
+
+impl One<()> {
+    pub(super) fn of_key(
+        raw: &RawTable,
+        key: Result<Vec<u8>, EncodeError>,
+    ) -> Result<One<()>, EncodeError> {
+        One::new(raw, key, || Ok(()))
+    }
+}
+
+impl<R> Writes for One<R> {
+    fn arrive(&self, raw: &RawTable) {
+        raw.part(&self.key).records().arrive(self.spot);
+    }
+}
+
+impl Writes for Packed {}
+
+impl Call<'_> {
+    /// Returns a write of the data in `encoded`. When it is the writer's turn, `apply` writes the
+    /// data in one go.
+    #[inline]
+    pub(super) fn plain<D: Writes + Send + Sync + 'static>(
+        self,
+        encoded: Result<D, EncodeError>,
+        apply: impl Fn(&mut Target<'_>, &D) -> Done + Copy + Send + Sync + 'static,
+    ) -> Write<'static> {
+        let data = (self.0.clone(), encoded);
+        let run = move |(raw, encoded): (RawTable, Result<D, _>), mut options: Options| async move {
+            // An encoding error is only returned here, so that callers handle all errors in one
+            // place.
+            let encoded = encoded?;
+            encoded.arrive(&raw);
+            let collects = raw.is_ordered() || options.lease.is_some();
+            let expiry = options.expiry;
+            let apply = || {
+                let mut target = Target::new(&raw, expiry, collects);
+                apply(&mut target, &encoded).map(|()| target)
+            };
+            let target = options.in_turn(&raw, apply).await?;
+            target.finish(options).await
+        };
+        self.write(data, run, move |(raw, encoded), options, within| {
+            within.must_be_of(&raw);
+            let mut target = Target::new(&raw, options.expiry, true);
+            apply(&mut target, &encoded?)?;
+            within.apply(&raw, &target.ops.unwrap_or_default(), options)?;
+            Ok(Acked::default())
+        })
+    }
+
+    /// Returns a write of many records in one go. If one of them is too large, none is written.
+    /// `size` returns the size of a key with its value, and `apply` writes one record.
+    pub(super) fn each(
+        self,
+        encoded: Result<Packed, EncodeError>,
+        size: fn(&RawTable, &[u8], &[u8]) -> usize,
+        apply: fn(&mut Target<'_>, &[u8], &[u8]) -> Done,
+    ) -> Write<'static> {
+        self.plain(encoded, move |target, all| {
+            let sizes = all.iter().map(|(key, value)| size(target.raw, key, value));
+            target.raw.check(sizes.max().unwrap_or_default())?;
+            all.iter().try_for_each(|(key, value)| apply(target, key, value))
+        })
     }
 }

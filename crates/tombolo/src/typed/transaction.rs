@@ -1,40 +1,196 @@
-//! Transactions on typed tables.
+//! Transactions, on tables and on databases.
 
 use super::Table;
-use crate::clock::later;
-use crate::codec::{Codec, EncodesAs};
+use super::pending::{Call, Options, Write};
 use crate::model::error::WriteError;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use crate::table::RawTable;
+use std::cell::{OnceCell, RefCell};
 use std::fmt;
-use std::marker::PhantomData;
 use std::time::Duration;
-use tombolo_data as data;
+use tombolo_data::{self as data, AtomicOp, AtomicResult, TransactionError};
 
-/// Reads and writes of several keys that take effect together; from [`Table::transaction`].
+/// Reads and writes of several keys that take effect together; from [`Table::transaction`] and
+/// [`Database::transaction`](crate::Database::transaction).
 ///
 /// Reads see the earlier writes of the same transaction. Time stands still in it, so no key expires
-/// in the middle. Each method fails with a [`WriteError`] if a key or value cannot be encoded or
-/// decoded, or is too large.
-pub struct Transaction<'t, 'a, K, V> {
-    raw: &'t mut data::Transaction<'a>,
-    codec: &'t Codec,
-    /// The first key that was used.
-    first: Option<Vec<u8>>,
-    types: PhantomData<fn() -> (K, V)>,
+/// in the middle.
+#[derive(Clone, Copy)]
+pub struct Transaction<'t> {
+    table: &'t RawTable,
+    options: Options,
+    run: &'t dyn Access,
 }
 
-impl<K, V> fmt::Debug for Transaction<'_, '_, K, V> {
+impl fmt::Debug for Transaction<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.raw.fmt(f)
+        f.debug_struct("Transaction").field("table", &self.table.name()).finish_non_exhaustive()
     }
 }
 
-impl<K, V> Table<K, V>
-where
-    K: Serialize + DeserializeOwned,
-    V: Serialize + DeserializeOwned,
-{
+/// One run of a transaction's closure.
+struct Run<'r, 'a> {
+    at: RefCell<&'r mut data::Transaction<'a>>,
+    /// The first key that was used.
+    first: OnceCell<Vec<u8>>,
+}
+
+/// A [`Run`] without its lifetimes.
+trait Access {
+    fn with(&self, key: &[u8], work: &mut dyn FnMut(&mut data::Transaction<'_>));
+}
+
+impl Access for Run<'_, '_> {
+    fn with(&self, key: &[u8], work: &mut dyn FnMut(&mut data::Transaction<'_>)) {
+        self.first.get_or_init(|| key.to_vec());
+        work(&mut self.at.borrow_mut());
+    }
+}
+
+/// The state that a handle reads: `()` for this node's copy, or a transaction.
+pub trait Source {
+    /// Calls `look`, which reads `key`.
+    fn look<R>(
+        &self,
+        table: &RawTable,
+        key: &[u8],
+        look: impl FnMut(&mut data::Transaction<'_>) -> R,
+    ) -> R;
+
+    /// Calls `see` with the value of a key of a table.
+    fn value<R>(&self, table: &RawTable, key: &[u8], see: impl Fn(&[u8]) -> R) -> Option<R> {
+        self.look(table, key, |at| at.string(key, |it| it.map(|text| see(text.bytes()))).ok()?)
+    }
+
+    /// Returns the time until a key expires.
+    fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
+        self.look(table, key, |at| {
+            let expires = at.value(key, |value| value.expires())?;
+            Some(expires.duration_since(at.now()).unwrap_or_default())
+        })
+    }
+}
+
+impl Source for () {
+    fn look<R>(
+        &self,
+        table: &RawTable,
+        _: &[u8],
+        look: impl FnMut(&mut data::Transaction<'_>) -> R,
+    ) -> R {
+        table.look(look)
+    }
+
+    #[inline]
+    fn value<R>(&self, table: &RawTable, key: &[u8], see: impl Fn(&[u8]) -> R) -> Option<R> {
+        table.read(key, |record| record.map(|it| see(it.value)))
+    }
+
+    fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
+        Some(table.time_until(table.look(|at| at.value(key, |value| value.expires()))?))
+    }
+}
+
+impl Source for Transaction<'_> {
+    fn look<R>(
+        &self,
+        table: &RawTable,
+        key: &[u8],
+        mut look: impl FnMut(&mut data::Transaction<'_>) -> R,
+    ) -> R {
+        self.must_be_of(table);
+        let mut seen = None;
+        self.run.with(key, &mut |at| seen = Some(look(at)));
+        seen.expect("the closure was called")
+    }
+}
+
+/// A handle whose reads can be a part of a transaction.
+pub trait Readable {
+    /// The same handle, with a transaction as its source.
+    type Within<'t>;
+
+    /// Returns that handle.
+    fn within<'t>(&self, transaction: Transaction<'t>) -> Self::Within<'t>;
+}
+
+impl<'t> Transaction<'t> {
+    /// Returns a handle that reads within the transaction. `handle` is a [`Table`], or one of a key
+    /// of a [`Database`](crate::Database). The result has all its methods that read one key. Reads
+    /// of `handle` itself see neither the transaction's writes, nor does the leader check them.
+    ///
+    /// # Panics
+    ///
+    /// The reads panic if the handle is one of another table.
+    pub fn read<H: Readable>(self, handle: &H) -> H::Within<'t> {
+        handle.within(self)
+    }
+
+    /// Makes a write as a part of the transaction, and returns its result at once. A write that
+    /// would wait for an element does not. Acknowledgements and timeout are the transaction's, so
+    /// an [`Acked`](crate::Acked) is empty.
+    ///
+    /// # Errors
+    ///
+    /// Those of the write: a value does not fit its key or type, or is too large.
+    ///
+    /// # Panics
+    ///
+    /// If the write is one of another table, was polled before, or is a transaction itself. So do
+    /// [`Table::lease`], [`Table::acknowledged`], [`Table::resolve`] and [`Table::undo`].
+    pub fn write<T, E>(self, write: Write<'_, T, E>) -> Result<T, E> {
+        write.join(self.options, self)
+    }
+
+    pub(super) fn must_be_of(self, table: &RawTable) {
+        assert_eq!(table.name(), self.table.name(), "a transaction stays in one table");
+    }
+
+    /// Executes operations, and returns the result of the first.
+    pub(crate) fn apply(
+        self,
+        table: &RawTable,
+        ops: &[AtomicOp],
+        options: Options,
+    ) -> Result<Option<AtomicResult>, WriteError> {
+        let mut first = None;
+        for op in ops {
+            let result = match self.look(table, &op.key, |at| options.apply(at, op)) {
+                // The run that only finds the fragment cannot write.
+                Err(TransactionError::ReadOnly) => AtomicResult::Done(None),
+                result => result?,
+            };
+            first.get_or_insert(result);
+        }
+        Ok(first)
+    }
+}
+
+impl Call<'_> {
+    /// Returns the write that runs `work` as a transaction.
+    pub(crate) fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
+        self,
+        work: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,
+    ) -> Write<'a, R, E> {
+        self.write_alone(move |table, options| transact(table, work, options))
+    }
+}
+
+async fn transact<R, E: From<WriteError>>(
+    table: RawTable,
+    mut work: impl FnMut(Transaction<'_>) -> Result<R, E>,
+    options: Options,
+) -> Result<R, E> {
+    let mut run = |at: &mut data::Transaction<'_>| {
+        let run = Run { at: RefCell::new(at), first: OnceCell::new() };
+        (work(Transaction { table: &table, options, run: &run }), run.first.into_inner())
+    };
+    // A run that cannot write tells which fragment the transaction is about.
+    let first = table.fragments.as_ref().and_then(|_| table.look(|at| run(at).1));
+    let part = table.part(&first.unwrap_or_default());
+    Ok(table.propose(part, options.ack, options.timeout, |at| run(at).0).await?.1)
+}
+
+impl<K, V> Table<K, V> {
     /// Reads and writes several keys in one step. Returns the result of `run` once the nodes that
     /// the table's [`Ack`](crate::Ack) asks for have its writes.
     ///
@@ -62,16 +218,18 @@ where
     ///     #[error("not enough coins")]
     ///     TooFew,
     ///     #[error(transparent)]
+    ///     Record(#[from] tombolo::DecodeError),
+    ///     #[error(transparent)]
     ///     Table(#[from] tombolo::WriteError),
     /// }
     ///
-    /// let coins = node.table::<String, u32>("coins").await?;
+    /// let coins = node.open::<tombolo::Table<String, u32>>("coins").await?;
     /// coins.insert("ada", &10).await?;
     /// let left = coins.transaction(|t| {
-    ///     let left = t.get("ada")?.unwrap_or(0).checked_sub(3).ok_or(PayError::TooFew)?;
-    ///     let earned = t.get("grace")?.unwrap_or(0) + 3;
-    ///     t.insert("ada", &left)?;
-    ///     t.insert("grace", &earned)?;
+    ///     let had = t.read(&coins).get("ada")?.unwrap_or(0);
+    ///     let left = had.checked_sub(3).ok_or(PayError::TooFew)?;
+    ///     t.write(coins.insert("ada", &left))?;
+    ///     t.write(coins.update("grace", |had| Some(had.unwrap_or(0) + 3)))?;
     ///     Ok::<_, PayError>(left)
     /// });
     /// assert_eq!(left.await?, 7);
@@ -83,104 +241,10 @@ where
     ///
     /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
     /// removed.
-    pub async fn transaction<R, E: From<WriteError>>(
+    pub fn transaction<'a, R: Send + 'a, E: From<WriteError> + Send + 'a>(
         &self,
-        mut run: impl FnMut(&mut Transaction<'_, '_, K, V>) -> Result<R, E>,
-    ) -> Result<R, E> {
-        let mut typed = |raw: &mut data::Transaction<'_>| {
-            let codec = &self.codec;
-            let mut transaction = Transaction { raw, codec, first: None, types: PhantomData };
-            (run(&mut transaction), transaction.first)
-        };
-        // A run that cannot write tells which fragment the transaction is about.
-        let first = self.raw.fragments.as_ref().and_then(|_| self.raw.look(|at| typed(at).1));
-        let part = self.raw.part(&first.unwrap_or_default());
-        Ok(self.raw.propose(part, self.ack, self.timeout, |at| typed(at).0).await?.1)
-    }
-}
-
-impl<K, V> Transaction<'_, '_, K, V>
-where
-    K: Serialize + DeserializeOwned,
-    V: Serialize + DeserializeOwned,
-{
-    /// Returns the value of `key`.
-    pub fn get<Q>(&mut self, key: &Q) -> Result<Option<V>, WriteError>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        let decode = |text: data::Text<'_>| self.codec.decode_value(&key, text.bytes());
-        Ok(self.raw.string(&key, |text| text.map(decode))?.transpose()?)
-    }
-
-    /// Returns true if `key` holds a value.
-    pub fn contains<Q>(&mut self, key: &Q) -> Result<bool, WriteError>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        Ok(self.raw.exists(&key))
-    }
-
-    /// Returns the time until the value of `key` expires, as [`Table::remaining`] does.
-    pub fn remaining<Q>(&mut self, key: &Q) -> Result<Option<Duration>, WriteError>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        let expires = self.raw.value(&key, |value| value.expires());
-        Ok(expires.map(|at| at.duration_since(self.raw.now()).unwrap_or_default()))
-    }
-
-    /// Writes a record. It expires by the table's TTL, unless [`Transaction::touch`] follows.
-    pub fn insert<Q, W>(&mut self, key: &Q, value: &W) -> Result<(), WriteError>
-    where
-        K: EncodesAs<Q>,
-        V: EncodesAs<W>,
-        Q: Serialize + ?Sized,
-        W: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        written(self.raw.put(&key, &self.codec.value::<V, _>(value)?, None))
-    }
-
-    /// Removes a key. Returns true if it held a value.
-    pub fn remove<Q>(&mut self, key: &Q) -> Result<bool, WriteError>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        let held = self.raw.exists(&key);
-        written(self.raw.delete(&key)).map(|()| held)
-    }
-
-    /// Makes the value of `key` expire after `ttl`. Returns false if it has none.
-    pub fn touch<Q>(&mut self, key: &Q, ttl: Duration) -> Result<bool, WriteError>
-    where
-        K: EncodesAs<Q>,
-        Q: Serialize + ?Sized,
-    {
-        let key = self.key(key)?;
-        written(self.raw.set_expiry(&key, Some(later(self.raw.now(), ttl))))?;
-        Ok(self.raw.exists(&key))
-    }
-
-    fn key<Q: Serialize + ?Sized>(&mut self, key: &Q) -> Result<Vec<u8>, WriteError> {
-        let key = self.codec.key::<K, _>(key)?;
-        self.first.get_or_insert_with(|| key.clone());
-        Ok(key)
-    }
-}
-
-/// Ignores the refusal of a write by the run that only finds the fragment.
-fn written<T>(result: Result<T, data::TransactionError>) -> Result<(), WriteError> {
-    match result {
-        Ok(_) | Err(data::TransactionError::ReadOnly) => Ok(()),
-        Err(error) => Err(error.into()),
+        run: impl FnMut(Transaction<'_>) -> Result<R, E> + Send + 'a,
+    ) -> Write<'a, R, E> {
+        self.call("transaction").transaction(run)
     }
 }

@@ -17,7 +17,7 @@ const MOST: usize = 1024;
 pub(super) type Decode<T> = fn(&Codec, &[u8], &[u8]) -> Result<T, DecodeError>;
 
 /// Table to iterate over, and the function that decodes its records.
-pub(super) struct Source<T> {
+pub(super) struct Walked<T> {
     pub(super) raw: RawTable,
     pub(super) codec: Codec,
     pub(super) decode: Decode<T>,
@@ -32,7 +32,7 @@ enum Walk<T> {
 }
 
 struct Scan<T> {
-    source: Source<T>,
+    source: Walked<T>,
     page: VecDeque<Result<T, DecodeError>>,
     /// Cursor of the next page; `None` at the end.
     cursor: Option<u64>,
@@ -40,7 +40,7 @@ struct Scan<T> {
 }
 
 impl<T> Iter<T> {
-    pub(super) fn new(source: Source<T>) -> Iter<T> {
+    pub(super) fn new(source: Walked<T>) -> Iter<T> {
         Iter(match source.raw.kind() {
             Kind::Set => {
                 Walk::Scan(Scan { source, page: VecDeque::new(), cursor: Some(0), size: FIRST })
@@ -70,7 +70,7 @@ impl<T> Scan<T> {
             if let Some(item) = self.page.pop_front() {
                 return Some(item);
             }
-            let Source { raw, codec, decode } = &self.source;
+            let Walked { raw, codec, decode } = &self.source;
             let next = raw.scan(self.cursor?, self.size, |key, record| {
                 self.page.push_back(decode(codec, key, record.value));
             });
@@ -86,7 +86,7 @@ impl<T> Scan<T> {
 ///
 /// While others write, it gives the same guarantees as `Iter`.
 pub(super) struct Range<T> {
-    source: Source<T>,
+    source: Walked<T>,
     /// Bounds of the keys that were not read yet: `from` and `to`.
     from: Bound<Vec<u8>>,
     to: Bound<Vec<u8>>,
@@ -100,7 +100,7 @@ pub(super) struct Range<T> {
 }
 
 impl<T> Range<T> {
-    pub(super) fn new(source: Source<T>, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Range<T> {
+    pub(super) fn new(source: Walked<T>, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Range<T> {
         Range {
             source,
             from,
@@ -113,7 +113,7 @@ impl<T> Range<T> {
     }
 
     fn read(&mut self, backwards: bool) {
-        let Source { raw, codec, decode } = &self.source;
+        let Walked { raw, codec, decode } = &self.source;
         let page = if backwards { &mut self.back } else { &mut self.front };
         let mut left = self.size;
         let mut last = None;

@@ -5,7 +5,7 @@ use crate::codec::{Codec, DecodeError, EncodeError};
 use crate::model::debug_as;
 use crate::model::error::ReadError;
 use crate::table::RawTable;
-use crate::typed::{BeginsWith, Table};
+use crate::typed::{Bag, BeginsWith, Table};
 use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -89,7 +89,7 @@ where
     /// use tombolo::{Node, WatchEvent};
     ///
     /// let node = Node::builder().name("n1").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let online = node.table::<String, u32>("online").await?;
+    /// let online = node.open::<tombolo::Table<String, u32>>("online").await?;
     /// let mut watch = online.watch();
     /// assert_eq!(watch.next().await.transpose()?, Some(WatchEvent::Current));
     /// online.insert(&"ada".to_owned(), &3).await?;
@@ -132,6 +132,17 @@ where
     /// [`RawTable::watch_from`](crate::raw::RawTable::watch_from).
     pub fn watch_from(&self, cursor: &Cursor) -> TableWatch<K, V> {
         TableWatch::new(self.raw().watch_from(Filter::All, cursor), self.raw())
+    }
+}
+
+impl<K, V> Bag<K, V>
+where
+    K: Serialize + DeserializeOwned,
+    V: Serialize + DeserializeOwned,
+{
+    /// Watches the bag as [`Table::watch`] does. Each event has a key and one of its objects.
+    pub fn watch(&self) -> TableWatch<K, V> {
+        self.table.watch()
     }
 }
 

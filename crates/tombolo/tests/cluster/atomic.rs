@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tombolo::raw::{
     AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable, TransactionError, cluster_time,
 };
-use tombolo::{Ack, Declaration, OwnerDown, Policy, WriteError};
+use tombolo::{Ack, Database, Declaration, OwnerDown, Policy, WriteError};
 
 fn put(key: &str, value: &str, expect: Expect) -> AtomicOp {
     let edit = Edit::Put { value: value.as_bytes().into(), expiry: Expiry::Default };
@@ -150,7 +150,7 @@ async fn increments_count_once_when_their_leader_is_cut_off() {
     let mut tables = Vec::new();
     for node in &nodes {
         // The increments of islands add up in these tables only.
-        tables.push(node.database("shop").await.unwrap().raw().clone());
+        tables.push(node.open::<Database>("shop").await.unwrap().raw().clone());
     }
     let asking = Arc::new(AtomicBool::new(true));
     let clients = tables.iter().cycle().take(24);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, RestoredTable};
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
-use tombolo::{Ack, Consistency, Declaration, Kind, Node, Policy, Versioned};
+use tombolo::{Ack, Consistency, Database, Declaration, Kind, Node, Policy, Versioned};
 
 pub async fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
     node.backup(only).await.unwrap().flat_map(Result::unwrap).collect()
@@ -179,7 +179,7 @@ async fn a_number_comes_back_with_its_increments() {
 async fn a_restore_revives_no_expired_collection() {
     let node = start("n1", &[]).await;
     node.raw_table_with("shop", Declaration::database(Consistency::Eventual)).await.unwrap();
-    let shop = node.database("shop").await.unwrap();
+    let shop = node.open::<Database>("shop").await.unwrap();
     let far = cluster_time() + Duration::from_secs(1_000);
     let expire = |key: &'static str, at| {
         transact(shop.raw(), |t| t.set_expiry(key.as_bytes(), Some(at))).unwrap();
@@ -198,7 +198,7 @@ async fn a_restore_revives_no_expired_collection() {
 
     let other = start("n2", &[]).await;
     restored(&other, &file, false).await;
-    let shop = other.database("shop").await.unwrap();
+    let shop = other.open::<Database>("shop").await.unwrap();
     let counts =
         ["before", "again", "after", "later", "never"].map(|key| shop.set::<String>(key).len());
     assert_eq!(counts, [0, 1, 0, 1, 1].map(Ok));

@@ -8,7 +8,7 @@ use crate::common::{
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tombolo::raw::RawTable;
-use tombolo::{Ack, Declaration, Kind, WriteError};
+use tombolo::{Ack, Declaration, Kind, Table, WriteError};
 
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 
@@ -206,8 +206,8 @@ async fn objects_of_a_bag_come_and_go_together() {
 async fn a_typed_batch_is_written_and_acknowledged_as_one() {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
-    let here = a.table::<String, u32>("typed").await.unwrap();
-    let there = b.table::<String, u32>("typed").await.unwrap();
+    let here = a.open::<Table<String, u32>>("typed").await.unwrap();
+    let there = b.open::<Table<String, u32>>("typed").await.unwrap();
     let [one, two] = ["one", "two"].map(str::to_owned);
     here.insert(&one, &1).await.unwrap();
     let batch = here.batch().remove(&one).unwrap().insert(&two, &2).unwrap();

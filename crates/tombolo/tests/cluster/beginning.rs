@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tombolo::discovery::{Discovery, DiscoveryError, File, Found};
 use tombolo::status::Verdict;
-use tombolo::{Declaration, Node};
+use tombolo::{Database, Declaration, Node, Table};
 use tombolo_world::{apply, simulated};
 
 /// Long enough for a node that wrongly begins a cluster to do so.
@@ -48,7 +48,7 @@ async fn a_table_fails_with_the_reason_of_a_refusal_that_will_not_pass() {
     for (second, reason) in wrong {
         let second = second.begin_after(Duration::from_secs(3_600)).join([first.status().address]);
         let second = second.start().await.unwrap();
-        let opened = tokio::time::timeout(3 * PATIENCE, second.table::<u8, u8>("t")).await;
+        let opened = tokio::time::timeout(3 * PATIENCE, second.open::<Table<u8, u8>>("t")).await;
         let error = opened.unwrap().unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
@@ -61,12 +61,12 @@ async fn a_table_fails_while_the_discovery_file_is_missing_and_opens_once_it_is_
     let first = start("n1", &[]).await;
     let second = builder("n2").discovery(File::new(&path)).begin_after(MOMENT);
     let second = second.start().await.unwrap();
-    let opened = tokio::time::timeout(3 * PATIENCE, second.database("d")).await;
+    let opened = tokio::time::timeout(3 * PATIENCE, second.open::<Database>("d")).await;
     let error = opened.unwrap().unwrap_err().to_string();
     assert!(error.contains("not there yet"), "{error}");
     std::fs::write(&path, first.status().address).unwrap();
     second.wait_for_ready(PATIENCE).await.unwrap();
-    second.database("d").await.unwrap();
+    second.open::<Database>("d").await.unwrap();
 }
 
 /// A back-end that answers with an empty list several times, and then with its addresses.
@@ -84,10 +84,10 @@ impl Discovery for EmptyAtFirst {
 #[apply(simulated)]
 async fn an_empty_list_of_nodes_begins_a_cluster_only_after_the_stated_wait() {
     let first = start("n1", &[]).await;
-    first.table::<u8, u8>("t").await.unwrap().insert(&1, &2).await.unwrap();
+    first.open::<Table<u8, u8>>("t").await.unwrap().insert(&1, &2).await.unwrap();
     let second = builder("n2").discovery(EmptyAtFirst(5, vec![first.status().address]));
     let second = second.begin_after(Duration::from_secs(3_600)).start().await.unwrap();
-    assert_eq!(second.table::<u8, u8>("t").await.unwrap().get(&1).unwrap(), Some(2));
+    assert_eq!(second.open::<Table<u8, u8>>("t").await.unwrap().get(&1).unwrap(), Some(2));
 
     let alone = builder("n3").discovery(EmptyAtFirst(0, Vec::new())).begin_after(MOMENT);
     alone.start().await.unwrap().wait_for_ready(3 * PATIENCE).await.unwrap();
@@ -263,6 +263,6 @@ async fn a_node_that_has_joined_is_not_ready_without_a_required_table() {
     node.wait_for_ready(PATIENCE).await.unwrap();
     node.admin().require_table("d");
     assert_eq!(node.missing(), ["table d is not open yet"]);
-    node.database("d").await.unwrap();
+    node.open::<Database>("d").await.unwrap();
     assert!(node.status().ready);
 }

@@ -3,10 +3,11 @@
 use crate::backups::{file, options};
 use crate::common::{PATIENCE, builder, cluster, start, until, write};
 use crate::executors::poll_once;
+use crate::verbs::Verbs;
 use std::task::Poll;
 use std::time::Duration;
 use tombolo::backup::RestoreError;
-use tombolo::{Ack, Database, WriteError};
+use tombolo::{Ack, Database, Table, WriteError};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -48,7 +49,7 @@ pub async fn work_impatiently(db: &Database) {
 async fn a_worker_that_drops_its_futures_gets_every_job_in_order() {
     let (nodes, _) = cluster(2).await;
     for node in &nodes {
-        work_impatiently(&node.database("db").await.unwrap()).await;
+        work_impatiently(&node.open::<Database>("db").await.unwrap()).await;
     }
 }
 
@@ -56,16 +57,16 @@ async fn a_worker_that_drops_its_futures_gets_every_job_in_order() {
 async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has_left() {
     for (leaves, stays) in [(0, 1), (1, 0)] {
         let (nodes, _) = cluster(2).await;
-        let db = nodes[stays].database("db").await.unwrap();
-        let table = nodes[stays].table::<u32, u32>("tickets").await.unwrap();
-        let late_db = nodes[leaves].database("db").await.unwrap().with_ack(LATE.0, LATE.1);
-        let late = nodes[leaves].table::<u32, u32>("tickets").await.unwrap();
+        let db = nodes[stays].open::<Database>("db").await.unwrap();
+        let table = nodes[stays].open::<Table<u32, u32>>("tickets").await.unwrap();
+        let late_db = nodes[leaves].open::<Database>("db").await.unwrap().with_ack(LATE.0, LATE.1);
+        let late = nodes[leaves].open::<Table<u32, u32>>("tickets").await.unwrap();
         // These are the first requests, which wait for a leader.
         late.insert_atomic(&1, &1).ttl(HOUR).await.unwrap();
         late.insert_atomic(&2, &2).await.unwrap();
         for (key, job) in [("one", 1), ("three", 1), ("three", 2), ("three", 3)] {
-            let list = late_db.with_ack(Ack::All, PATIENCE).list::<u32>(key).with_ttl(HOUR);
-            list.push_back(&job).await.unwrap();
+            let list = late_db.with_ack(Ack::All, PATIENCE).list::<u32>(key);
+            list.push_back(&job).ttl(HOUR).keep_ttl().await.unwrap();
         }
         let mut changes = table.raw().watch_changes(tombolo::raw::Filter::All);
         assert!(poll_once(late.with_ack(LATE.0, LATE.1).take(&2)).is_pending());
@@ -86,8 +87,8 @@ async fn dropped_pops_and_takes_are_back_with_their_expiry_before_their_node_has
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pop_that_outlives_its_node_leaves_its_element_in_the_list() {
     let (nodes, _) = cluster(2).await;
-    let list = nodes[0].database("db").await.unwrap().list::<u32>("jobs");
-    let db = nodes[1].database("db").await.unwrap();
+    let list = nodes[0].open::<Database>("db").await.unwrap().list::<u32>("jobs");
+    let db = nodes[1].open::<Database>("db").await.unwrap();
     db.list::<u32>("jobs").push_back(&1).await.unwrap();
     let late = db.with_ack(LATE.0, LATE.1).list::<u32>("jobs");
     let mut pop = std::pin::pin!(late.pop_front());
@@ -103,7 +104,7 @@ async fn a_second_leave_and_stopped_wait_for_the_last_snapshot() {
     for leaves_again in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let node = builder("a").data_dir(dir.path()).start().await.unwrap();
-        let table = node.table::<u32, u32>("t").await.unwrap();
+        let table = node.open::<Table<u32, u32>>("t").await.unwrap();
         table.insert_many((0..20_000).map(|key| (key, key))).await.unwrap();
         let mut events = node.events();
         _ = poll_once(node.leave());

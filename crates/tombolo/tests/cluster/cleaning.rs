@@ -1,5 +1,6 @@
 //! Upkeep of collections in clusters of Rust programs alone.
 
+use crate::common::on_bytes;
 use crate::common::{PATIENCE, cut_apart, heal_all, transact, until, whole};
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
@@ -20,7 +21,7 @@ async fn leave_remains(database: &Database) {
         }
         Ok::<_, WriteError>(())
     };
-    database.transaction(|t| fill(t.raw())).await.unwrap();
+    on_bytes(database, fill).await.unwrap();
     let end = |at: &mut Transaction<'_>| {
         let soon = Some(at.now() + Duration::from_millis(1));
         for number in 0..300_u16 {
@@ -30,7 +31,7 @@ async fn leave_remains(database: &Database) {
         }
         Ok::<_, WriteError>(())
     };
-    database.transaction(|t| end(t.raw())).await.unwrap();
+    on_bytes(database, end).await.unwrap();
     assert!(!database.raw().is_empty());
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo::raw::{Order, RawTable, Transaction, TransactionError};
 use tombolo::status::Verdict;
-use tombolo::{Ack, Declaration, Node, NodeBuilder, Receipt, WriteError};
+use tombolo::{Ack, Database, Declaration, Node, NodeBuilder, Receipt, WriteError};
 use tombolo_platform::net::Listener;
 
 pub fn builder(name: &str) -> NodeBuilder {
@@ -143,4 +143,12 @@ pub fn silent_port() -> Listener {
 /// Returns an address at which nobody listens.
 pub fn free_address() -> SocketAddr {
     silent_port().local_addr().unwrap()
+}
+
+/// Runs a transaction on the bytes of a database.
+pub async fn on_bytes<R>(
+    database: &Database,
+    run: impl FnMut(&mut Transaction<'_>) -> Result<R, WriteError>,
+) -> Result<R, WriteError> {
+    Ok(database.raw().transaction(b"", Ack::All, PATIENCE, run).await?.1)
 }

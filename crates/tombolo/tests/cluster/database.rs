@@ -1,3 +1,4 @@
+use crate::common::on_bytes;
 use crate::common::{
     PATIENCE, cluster, cut_apart, declare, equal, heal_all, start, transact, until, whole,
 };
@@ -13,8 +14,8 @@ pub async fn pair(consistency: Consistency) -> ([Node; 2], [Database; 2]) {
     whole(&nodes).await;
     declare(&nodes, "shop", &Declaration::database(consistency)).await;
     let databases = [
-        nodes[0].database("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
-        nodes[1].database("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
+        nodes[0].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
+        nodes[1].open::<Database>("shop").await.unwrap().with_ack(Ack::All, PATIENCE),
     ];
     (nodes, databases)
 }
@@ -127,7 +128,7 @@ async fn a_write_after_expiry_starts_afresh_even_if_the_other_side_renewed_the_k
 #[tokio::test]
 async fn a_key_has_one_type_until_it_is_deleted() {
     let node = start("n1", &[]).await;
-    let shop = node.database("shop").await.unwrap();
+    let shop = node.open::<Database>("shop").await.unwrap();
     let cart = shop.map::<String, String>("k");
     assert_eq!((cart.get("a"), cart.remove("a").await), (Ok(None), Ok(false)));
     cart.insert("a", "text").await.unwrap();
@@ -160,7 +161,7 @@ async fn a_key_has_one_type_until_it_is_deleted() {
 #[tokio::test]
 async fn a_scan_of_collections_may_read_the_table() {
     let node = start("n1", &[]).await;
-    let shop = node.database("shop").await.unwrap();
+    let shop = node.open::<Database>("shop").await.unwrap();
     shop.set::<String>("likes").insert("ada").await.unwrap();
     let table = shop.raw();
     shop.set::<String>("likes").touch(Duration::from_millis(1)).await.unwrap();
@@ -172,7 +173,7 @@ async fn a_scan_of_collections_may_read_the_table() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_of_one_key_begins_with_the_members_under_it() {
     let node = start("n1", &[]).await;
-    let shop = node.database("shop").await.unwrap();
+    let shop = node.open::<Database>("shop").await.unwrap();
     shop.set::<String>("likes").insert("ada").await.unwrap();
     shop.counter("visits").add(2).await.unwrap();
 
@@ -201,14 +202,13 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
     let (nodes, _) = cluster(3).await;
     let mut tasks = Vec::new();
     for node in &nodes {
-        let database = node.database("shop").await.unwrap();
+        let database = node.open::<Database>("shop").await.unwrap();
         let database = database.with_ack(Ack::All, Duration::from_secs(60));
         tasks.push(tokio::spawn(async move {
             let mut numbers = Vec::new();
             for _ in 0..20 {
                 let count = database.counter("count");
-                let (number, added) =
-                    tokio::join!(database.transaction(|t| draw(t.raw())), count.add(100));
+                let (number, added) = tokio::join!(on_bytes(&database, draw), count.add(100));
                 added.unwrap();
                 numbers.push(number.unwrap());
             }
@@ -221,7 +221,7 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
     }
     numbers.sort_unstable();
     assert_eq!(numbers, (1..=60).collect::<Vec<u8>>());
-    let database = nodes[2].database("shop").await.unwrap();
+    let database = nodes[2].open::<Database>("shop").await.unwrap();
     until("all increments are there", || database.counter("count").get().ok() == Some(6_060)).await;
     until("all members are there", || database.set::<Vec<u8>>("drawn").len().ok() == Some(60))
         .await;
@@ -230,16 +230,16 @@ async fn transactions_of_all_nodes_take_effect_one_after_the_other() {
 #[tokio::test]
 async fn a_transaction_that_fails_writes_nothing() {
     let (nodes, _) = cluster(1).await;
-    let database = nodes[0].database("shop").await.unwrap();
+    let database = nodes[0].open::<Database>("shop").await.unwrap();
     let fails = |at: &mut Transaction<'_>| draw(at).and(Err::<(), _>(WriteError::Paused));
-    assert!(matches!(database.transaction(|t| fails(t.raw())).await, Err(WriteError::Paused)));
-    assert_eq!(database.transaction(|t| draw(t.raw())).await.unwrap(), 1);
+    assert!(matches!(on_bytes(&database, fails).await, Err(WriteError::Paused)));
+    assert_eq!(on_bytes(&database, draw).await.unwrap(), 1);
 }
 
 #[tokio::test]
 async fn a_transaction_that_fails_on_outdated_data_runs_again() {
     let (nodes, _) = cluster(1).await;
-    let database = nodes[0].database("shop").await.unwrap();
+    let database = nodes[0].open::<Database>("shop").await.unwrap();
     database.counter("leases").add(1).await.unwrap();
     let raw = nodes[0].raw_table("shop").unwrap();
     let withdraw = |at: &mut Transaction<'_>| {
@@ -251,7 +251,7 @@ async fn a_transaction_that_fails_on_outdated_data_runs_again() {
         }
         Ok(at.delete(b"funds")?)
     };
-    assert!(database.transaction(|t| withdraw(t.raw())).await.unwrap());
+    assert!(on_bytes(&database, withdraw).await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -261,8 +261,8 @@ async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     a.raw_table_with("default", eventual.clone()).await.unwrap();
     a.raw_table_with("plain", Declaration::default()).await.unwrap();
     let b = start("n2", &[&a]).await;
-    assert_eq!(b.database("default").await.unwrap().raw().declaration(), eventual);
-    let new = b.database("shop").await.unwrap();
+    assert_eq!(b.open::<Database>("default").await.unwrap().raw().declaration(), eventual);
+    let new = b.open::<Database>("shop").await.unwrap();
     assert_eq!(new.raw().declaration().consistency, Consistency::Ordered);
-    assert!(b.database("plain").await.is_err(), "the table takes no collections");
+    assert!(b.open::<Database>("plain").await.is_err(), "the table takes no collections");
 }

@@ -4,7 +4,7 @@ use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, value,
 use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::status::Verdict;
-use tombolo::{Ack, CreateError, Declaration, Kind, Node, Policy};
+use tombolo::{Ack, CreateError, Declaration, Definition, Kind, Node, Policy, Table};
 use tombolo_world::{apply, simulated};
 
 fn of_kind(kind: Kind) -> Declaration {
@@ -87,12 +87,16 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
 #[apply(simulated)]
 async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     let node = start("n1", &[]).await;
-    node.table::<u8, u8>("t").await.unwrap();
+    node.open::<Table<u8, u8>>("t").await.unwrap();
     let minute = Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::default() };
-    let refused = node.table_with::<u8, u8>("t", minute.clone()).await.unwrap_err().to_string();
+    let refused = node
+        .open::<Table<u8, u8>>(Definition::declared("t", minute.clone()))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("admin().alter"), "{refused}");
     node.admin().alter("t", minute.clone()).await.unwrap();
-    node.table_with::<u8, u8>("t", minute).await.unwrap();
+    node.open::<Table<u8, u8>>(Definition::declared("t", minute)).await.unwrap();
     let refused =
         node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");
@@ -110,7 +114,12 @@ async fn the_first_write_after_a_race_of_kinds_waits_for_every_node() {
         for (number, node) in nodes.iter().cloned().enumerate() {
             let kind = if (round + number) % 3 == 0 { Kind::OrderedSet } else { Kind::Set };
             racing.spawn(async move {
-                let table = node.table_with::<u8, u8>(&format!("t{round}"), of_kind(kind)).await;
+                let table = node
+                    .open::<Table<u8, u8>>(Definition::declared(
+                        &format!("t{round}"),
+                        of_kind(kind),
+                    ))
+                    .await;
                 Some(table.ok()?.insert(&1, &1).await.unwrap().by.len())
             });
         }
@@ -129,8 +138,8 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
         let ttl = Some(Duration::from_secs(hours * 3_600));
         let name = format!("t{hours}");
         let expiring = Declaration { ttl, ..Declaration::default() };
-        nodes[0].table_with::<u8, u8>(&name, expiring).await.unwrap();
-        tables.push(nodes[1].table::<u8, u8>(&name).await.unwrap());
+        nodes[0].open::<Table<u8, u8>>(Definition::declared(&name, expiring)).await.unwrap();
+        tables.push(nodes[1].open::<Table<u8, u8>>(&name).await.unwrap());
     }
     heal_all(&nodes);
     until("all expire", || tables.iter().all(|it| it.raw().declaration().ttl.is_some())).await;

@@ -1,12 +1,13 @@
 //! Cleaning up after a node that went down, and may return meanwhile.
 
 use crate::common::{PATIENCE, builder, cut_apart, declared, heal_all, start, until, whole};
+use crate::verbs::Verbs;
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tombolo::raw::Call;
 use tombolo::{
-    Ack, Consistency, Database, Declaration, Departure, Kind, Map, Node, NodeBuilder, OwnerDown,
-    Policy, Table, WriteError,
+    Ack, Bag, Consistency, Database, Declaration, Definition, Departure, Kind, Map, Node,
+    NodeBuilder, OwnerDown, Policy, Table, WriteError,
 };
 use tombolo_world::{apply, simulated};
 
@@ -15,7 +16,11 @@ type Sessions = Table<String, u32>;
 async fn open(nodes: &[Node], declaration: &Declaration) -> Vec<Sessions> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table_with("sessions", declaration.clone()).await.unwrap());
+        tables.push(
+            node.open::<Table<_, _>>(Definition::declared("sessions", declaration.clone()))
+                .await
+                .unwrap(),
+        );
     }
     tables
 }
@@ -61,7 +66,11 @@ async fn hooked(consistency: Consistency) -> Hooked {
         if down.name() != "n3" {
             return;
         }
-        let sessions = down.guarded().table_with("sessions", declaration()).await.unwrap();
+        let sessions = down
+            .guarded()
+            .open::<Table<_, _>>(Definition::declared("sessions", declaration()))
+            .await
+            .unwrap();
         let theirs = keys(&sessions).into_iter().filter(|key| key.starts_with(down.name()));
         sessions.take("n3/again").await.unwrap();
         sessions.remove_many(theirs).await.unwrap();
@@ -127,7 +136,7 @@ async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
     let mut nodes = three().await;
     let mut tables = open(&nodes, &Declaration::default()).await;
     tables.iter().for_each(|it| it.remove_when_down(|node, key, _| key.starts_with(node)));
-    let rooms = nodes[0].bag::<String, String>("rooms").await.unwrap();
+    let rooms = nodes[0].open::<Bag<String, String>>("rooms").await.unwrap();
     rooms.remove_when_down(|node, _, member| member == node);
     for name in ["n1", "n2", "n3"] {
         tables[0].insert(&format!("{name}/a"), &1).await.unwrap();
@@ -167,7 +176,11 @@ async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
     };
     let mut rooms = Vec::new();
     for node in &nodes {
-        rooms.push(node.bag_with::<String, String>("rooms", hiding.clone()).await.unwrap());
+        rooms.push(
+            node.open::<Bag<String, String>>(Definition::declared("rooms", hiding.clone()))
+                .await
+                .unwrap(),
+        );
     }
     rooms[1].insert("hall", "ada").await.unwrap();
     rooms[2].insert("hall", "ada").await.unwrap();
@@ -203,17 +216,17 @@ async fn a_hook_pops_no_element_that_it_must_leave_in_place() {
     let opened = tokio::sync::Mutex::new(opened);
     let first = builder("n1").on_node_down(async move |down| {
         let Some(()) = opened.lock().await.recv().await else { return };
-        let jobs = down.guarded().database("jobs").await.unwrap();
+        let jobs = down.guarded().open::<Database>("jobs").await.unwrap();
         let [taken, queue] = ["taken", "queue"].map(|key| jobs.list::<String>(key));
         while taken.move_front_to(&queue).await.unwrap().is_some() {}
         queue.push_back("end").await.unwrap();
     });
     let first = first.start().await.unwrap();
-    let jobs = first.database("jobs").await.unwrap();
+    let jobs = first.open::<Database>("jobs").await.unwrap();
     let work = async |job: &str| {
         let second = start("n2", &[&first]).await;
         second
-            .database("jobs")
+            .open::<Database>("jobs")
             .await
             .unwrap()
             .list::<String>("taken")
@@ -281,7 +294,7 @@ async fn attack(table: Sessions, db: Database) {
         table.compare_and_set("k", Some(&2), Some(&0)).await.err(),
         table.touch("k", soon).await.err(),
         table.batch().insert("k", &0).unwrap().write().await.err(),
-        table.transaction(|t| t.insert("k", &0)).await.err(),
+        table.transaction(|t| t.write(table.insert("k", &0))).await.err(),
         map.insert(&2, &0).await.err(),
         map.touch(soon).await.err(),
         db.value::<u8>("map").insert(&0).await.err(),
@@ -290,7 +303,7 @@ async fn attack(table: Sessions, db: Database) {
     assert_eq!(table.take("k").await, Ok(None));
     table.remove("k").await.unwrap();
     table.batch().remove("k").unwrap().write().await.unwrap();
-    table.transaction(|t| t.remove("k")).await.unwrap();
+    table.transaction(|t| t.write(table.remove("k"))).await.unwrap();
     map.clear().await.unwrap();
     db.counter("counter").clear().await.unwrap();
 }
@@ -309,8 +322,16 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
         let (hooked, mut told) = passing_on(builder(name)).await;
         let open = async |node: &Node| {
             let declaration = Declaration { consistency, ..Declaration::default() };
-            let table: Sessions = node.table_with("sessions", declaration).await.unwrap();
-            (table, node.database_with("db", consistency).await.unwrap())
+            let table: Sessions = node
+                .open::<Table<_, _>>(Definition::declared("sessions", declaration))
+                .await
+                .unwrap();
+            (
+                table,
+                node.open::<Database>(Definition::new("db").consistency(consistency))
+                    .await
+                    .unwrap(),
+            )
         };
         let (table, db) = open(&hooked).await;
         let visit = async |number: u8| {
@@ -338,11 +359,15 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
     let tables = open(&nodes, &Declaration::default()).await;
-    let map = async |node: &Node| node.database("db").await.unwrap().map::<String, u32>("map");
+    let map =
+        async |node: &Node| node.open::<Database>("db").await.unwrap().map::<String, u32>("map");
     let maps = [map(&nodes[0]).await, map(&nodes[1]).await];
     let write = async |table: &Sessions, map: &Map<String, u32>, key: &str, value: u32| {
         table.insert(key, &value).await.unwrap();
-        table.transaction(|t| t.insert(&format!("{key}, proposed"), &value)).await.unwrap();
+        table
+            .transaction(|t| t.write(table.insert(&format!("{key}, proposed"), &value)))
+            .await
+            .unwrap();
         map.insert(key, &value).await.unwrap();
     };
     write(&tables[0], &maps[0], "again", 1).await;
@@ -351,7 +376,7 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     let down = told.recv().await.unwrap();
     until("n2 is alone", || nodes[0].other_nodes().is_empty()).await;
     write(&tables[0], &maps[0], "again", 2).await;
-    let guarded: Sessions = down.guarded().table("sessions").await.unwrap();
+    let guarded: Sessions = down.guarded().open::<Table<_, _>>("sessions").await.unwrap();
     write(&guarded, &map(down.guarded()).await, "again", 0).await;
     write(&guarded, &map(down.guarded()).await, "old", 0).await;
     heal_all(&nodes);
@@ -366,14 +391,16 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
 
 #[apply(simulated)]
 async fn a_hook_spares_a_value_that_was_merged_with_a_new_one_of_its_node() {
-    let union = |node: NodeBuilder| {
-        node.resolver_of("union", |_: &String, all: Vec<u32>| all.into_iter().reduce(|a, b| a | b))
-    };
-    let (first, mut told) = passing_on(union(builder("n1"))).await;
-    let second = union(builder("n2")).join([first.status().address]).start().await.unwrap();
+    let (first, mut told) = passing_on(builder("n1")).await;
+    let second = builder("n2").join([first.status().address]).start().await.unwrap();
     let nodes = [first, second];
     whole(&nodes).await;
     let tables = open(&nodes, &declared("resolve(union)")).await;
+    for node in &nodes {
+        let union = Definition::<Table<String, u32>>::new(tables[0].raw().name())
+            .resolve("union", |_, all| all.into_iter().reduce(|a, b| a | b));
+        node.open(union).await.unwrap();
+    }
     cut_apart(&nodes[..1], &nodes[1..]);
     let down = told.recv().await.unwrap();
     tables[0].insert("k", &1).await.unwrap();
@@ -423,7 +450,7 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
             let mut node = builder(name).join(nodes.first().map(|first| first.status().address));
             if by_hook && age == "new" && *name == "n1" {
                 node = node.on_node_down(async |down| {
-                    let table = down.guarded().table("sessions").await.unwrap();
+                    let table = down.guarded().open::<Table<_, _>>("sessions").await.unwrap();
                     let theirs = keys(&table).into_iter().filter(|it| it.starts_with(down.name()));
                     table.remove_many(theirs).await.unwrap();
                 });

@@ -6,9 +6,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use tombolo::conflict::Choice;
+use tombolo::raw::Choice;
 use tombolo::raw::{AtomicOp, Call, Edit, Order, RawTable};
-use tombolo::{Ack, Declaration, Encoding, Kind, Node, Policy, WriteError};
+use tombolo::{
+    Ack, Bag, Database, Declaration, Definition, Encoding, Kind, Node, Policy, Table, WriteError,
+};
 
 fn of_kind(kind: Kind) -> Declaration {
     Declaration { kind, ..Declaration::default() }
@@ -55,7 +57,7 @@ struct Seat {
 #[tokio::test]
 async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
     let node = start("a", &[]).await;
-    let table = node.table::<String, Account>("t").await.unwrap();
+    let table = node.open::<Table<String, Account>>("t").await.unwrap();
     let json = r#"{"plan":"Free","share":0.1,"balance":2,"note":null,"id":1,"digest":[1],
         "by_year":{}}"#;
     set(table.raw(), "ada", json).unwrap();
@@ -81,11 +83,12 @@ async fn values_are_shown_as_json_and_the_program_reads_what_json_wrote() {
 /// Checks in both kinds of table that `old` is shown as `json[0]`, and that `json[1]` means `new`.
 async fn keys<K>(node: &Node, [old, new]: [K; 2], json: [&str; 2])
 where
-    K: Serialize + DeserializeOwned + Clone + PartialEq + Debug,
+    K: Serialize + DeserializeOwned + Clone + PartialEq + Debug + 'static,
 {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let name = format!("{kind} {}", json[0]);
-        let table = node.table_with::<K, u8>(&name, of_kind(kind)).await.unwrap();
+        let table =
+            node.open::<Table<K, u8>>(Definition::declared(&name, of_kind(kind))).await.unwrap();
         table.insert(&old, &1).await.unwrap();
         table.raw().for_each(|key, _| assert_eq!(table.raw().show_key(key), json[0]));
         assert_eq!(shown(table.raw(), json[0]), "1", "{name}");
@@ -112,10 +115,13 @@ async fn json_names_the_keys_that_the_program_looks_up() {
 #[tokio::test]
 async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
     let node = start("a", &[]).await;
-    let seats = node.table::<Seat, u8>("seats").await.unwrap();
+    let seats = node.open::<Table<Seat, u8>>("seats").await.unwrap();
     let refused = set(seats.raw(), r#"{"row":1,"hall":"a"}"#, "1").unwrap_err().to_string();
     assert!(refused.contains("let the program write the first key"), "{refused}");
-    let names = node.table_with::<String, u8>("names", of_kind(Kind::OrderedSet)).await.unwrap();
+    let names = node
+        .open::<Table<String, u8>>(Definition::declared("names", of_kind(Kind::OrderedSet)))
+        .await
+        .unwrap();
     assert!(set(names.raw(), "17", "1").is_err());
     set(names.raw(), "ada", "1").unwrap();
     assert_eq!(names.get("ada").unwrap(), Some(1));
@@ -124,7 +130,7 @@ async fn an_empty_table_takes_only_keys_whose_bytes_are_certain() {
 #[tokio::test]
 async fn an_object_from_json_is_the_one_that_the_program_has() {
     let node = start("a", &[]).await;
-    let bag = node.bag::<u32, Seat>("bag").await.unwrap();
+    let bag = node.open::<Bag<u32, Seat>>("bag").await.unwrap();
     set(bag.raw(), "7", r#"{"row":1,"hall":"a"}"#).unwrap();
     bag.insert(&7, &Seat { row: 1, hall: "a".into() }).await.unwrap();
     assert_eq!(bag.raw().len(), 1);
@@ -133,7 +139,7 @@ async fn an_object_from_json_is_the_one_that_the_program_has() {
 #[tokio::test]
 async fn a_long_value_is_shown_in_part() {
     let node = start("a", &[]).await;
-    let table = node.table::<u8, Vec<String>>("t").await.unwrap();
+    let table = node.open::<Table<u8, Vec<String>>>("t").await.unwrap();
     table.insert(&1, &vec!["a".repeat(100_000); 2]).await.unwrap();
     let shown = table.raw().show_value(&table.raw().get(b"\x01").unwrap(), 10);
     assert_eq!(shown, r#"["aaaaaaaaa"#);
@@ -142,9 +148,9 @@ async fn a_long_value_is_shown_in_part() {
 #[tokio::test]
 async fn raw_writes_of_other_bytes_are_refused() {
     let node = start("a", &[]).await;
-    let table = node.table::<String, u32>("t").await.unwrap();
+    let table = node.open::<Table<String, u32>>("t").await.unwrap();
     table.insert("a", &1).await.unwrap();
-    let bag = node.bag::<String, u32>("bag").await.unwrap();
+    let bag = node.open::<Bag<String, u32>>("bag").await.unwrap();
     let raw = table.raw();
     let key = b"\xa1a";
     let text = Edit::Put { value: b"two"[..].into(), expiry: None.into() };
@@ -170,15 +176,15 @@ async fn a_table_keeps_its_encoding() {
     let dir = tempfile::tempdir().unwrap();
     let kept = || builder("a").data_dir(dir.path()).start();
     let node = kept().await.unwrap();
-    node.table::<u8, u8>("typed").await.unwrap();
+    node.open::<Table<u8, u8>>("typed").await.unwrap();
     node.raw_table_with("bytes", Declaration::default()).await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     node.admin().alter("typed", newest.clone()).await.unwrap();
-    node.table_with::<u8, u8>("typed", newest.clone()).await.unwrap();
+    node.open::<Table<u8, u8>>(Definition::declared("typed", newest.clone())).await.unwrap();
     let errors = [
-        node.table::<u8, u8>("bytes").await.unwrap_err(),
+        node.open::<Table<u8, u8>>("bytes").await.unwrap_err(),
         node.raw_table_with("typed", newest).await.unwrap_err(),
-        node.database("typed").await.unwrap_err(),
+        node.open::<Database>("typed").await.unwrap_err(),
     ];
     for error in errors {
         assert!(error.to_string().contains("open it as it was created"), "{error}");
@@ -201,8 +207,12 @@ async fn conflicts_are_shown_as_json() {
     let nodes = [start("b", &[&a]).await, a];
     whole(&nodes).await;
     let merge_only = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
-    let here = nodes[0].table_with::<String, u8>("t", merge_only.clone()).await.unwrap();
-    let there = nodes[1].table_with::<String, u8>("t", merge_only).await.unwrap();
+    let here = nodes[0]
+        .open::<Table<String, u8>>(Definition::declared("t", merge_only.clone()))
+        .await
+        .unwrap();
+    let there =
+        nodes[1].open::<Table<String, u8>>(Definition::declared("t", merge_only)).await.unwrap();
     cut_apart(&nodes[..1], &nodes[1..]);
     here.insert("k", &1).ack(Ack::Local).await.unwrap();
     there.insert("k", &2).ack(Ack::Local).await.unwrap();
@@ -216,7 +226,7 @@ async fn conflicts_are_shown_as_json() {
 
 #[tokio::test]
 async fn a_tool_cannot_put_a_string_among_numbers() {
-    let flags = start("a", &[]).await.table::<String, u32>("flags").await.unwrap();
+    let flags = start("a", &[]).await.open::<Table<String, u32>>("flags").await.unwrap();
     flags.insert("signup", &25).await.unwrap();
     let key = flags.raw().parse_key("signup").unwrap();
     let are_taken = ["5", "\"5\"", "true"].map(|it| flags.raw().parse_value(&key, it).is_ok());

@@ -3,16 +3,17 @@
 
 use crate::backups::options;
 use crate::common::{PATIENCE, builder};
-use serde::{Deserialize, Serialize};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
-use tombolo::conflict::Choice;
+use tombolo::raw::Choice;
 use tombolo::raw::{AtomicOp, Call, Edit, Filter};
+use tombolo::testing::Cluster;
 use tombolo::{
-    Ack, Consistency, Database, Declaration, Kind, Node, Record, StartError, StreamId, WriteError,
+    Ack, Bag, Consistency, Database, Declaration, Definition, Kind, Node, OwnerDown, Policy,
+    StartError, StreamId, Table, WriteError,
 };
 
 /// A timeout so short that every wait sets its timer at once.
@@ -53,39 +54,34 @@ macro_rules! each {
     )+};
 }
 
-#[derive(Serialize, Deserialize)]
-struct Item(u32);
-
-impl Record for Item {
-    type Key = u32;
-
-    fn key(&self) -> u32 {
-        self.0
-    }
-}
-
 fn call_tables(node: &Node, consistency: Consistency) {
     let declaration = Declaration { consistency, ..Declaration::default() };
     let name = format!("table-{consistency}");
-    let table = block_on(node.table_with::<u32, u32>(&name, declaration)).unwrap();
+    let table =
+        block_on(node.open::<Table<u32, u32>>(Definition::declared(&name, declaration))).unwrap();
     let mut watch = table.watch();
     let receipt = block_on(table.insert(&0, &0)).unwrap().receipt.unwrap();
     let table = table.with_ack(Ack::All, SHORT);
     each!(table.insert(&1, &1).timeout(SHORT), table.insert(&1, &1).ack(Ack::Count(9)));
-    each!(table.insert_new(&2, &2), table.replace(&2, &3), table.remove(&2), table.latest());
-    each!(table.compare_and_set(&1, Some(&1), Some(&2)), table.update(&1, |_| Some(3)));
-    each!(table.take(&1), table.update_all(|_, value| Some(value + 1)), watch.next());
+    each!(
+        table.insert_new(&2, &2),
+        table.get_or_insert_with(&3, || 3),
+        table.remove(&2),
+        table.latest()
+    );
+    each!(table.resolve(&1, |_| None), table.update(&1, |_| Some(3)));
+    each!(table.take(&1), watch.next());
     each!(table.batch().insert(&4, &4).unwrap().write(), table.remote_dump("a"));
     each!(
         table.transaction(|_| Ok::<_, WriteError>(())),
-        table.wait(receipt, Ack::Count(9), SHORT)
+        table.acknowledged(receipt).ack(Ack::Count(9))
     );
     each!(table.raw().acknowledged(receipt, Ack::Stable, SHORT));
 }
 
 fn call_keys(db: &Database) {
     let value = db.value::<u32>("value");
-    each!(value.insert(&1), value.insert_new(&2), value.touch(PATIENCE), value.persist());
+    each!(value.insert(&1), value.insert_new(&2), value.touch(PATIENCE), value.touch(None));
     each!(value.clear(), db.remove("value"), db.latest());
     each!(db.transaction(|_| Ok::<_, WriteError>(())));
     each!(db.counter("counter").add(1), db.counter("counter").insert(1));
@@ -117,6 +113,7 @@ fn call_raw(db: &Database) {
     let op = || AtomicOp::new("raw", Edit::Add(1));
     each!(raw.writable(), raw.decongested(), raw.unpaused(), raw.barrier(SHORT));
     each!(raw.look_latest(SHORT, |_| ()));
+    each!(raw.transaction(b"", Ack::All, SHORT, |_| Ok::<_, WriteError>(())));
     each!(raw.write(&[op()], Ack::All, SHORT), raw.write_atomic(op(), Ack::All, SHORT));
     each!(raw.call(Call::default(), Ack::All, SHORT), raw.undo("0", Ack::All, SHORT));
     each!(raw.resolve(b"key", Choice::Value(b"1"), None, Ack::All, SHORT));
@@ -129,10 +126,20 @@ fn call_raw(db: &Database) {
 
 fn call_node(node: &Node) {
     let plain = Declaration::default;
-    each!(node.table::<u32, u32>("t"), node.raw_table_with("raw", plain()), node.database("db"));
-    each!(node.records::<Item>("items"), node.records_with::<Item>("items", plain()));
-    each!(node.bag::<u32, u32>("bag"));
-    each!(node.bag_with::<u32, u32>("bag", Declaration { kind: Kind::Bag, ..plain() }));
+    each!(
+        node.open::<Table<u32, u32>>("t"),
+        node.raw_table_with("raw", plain()),
+        node.open::<Database>("db")
+    );
+    let hiding = Definition::new("leased").policy(Policy::Newest).owner_down(OwnerDown::Hide);
+    if let Ok(table) = block_on(node.open::<Table<u32, u32>>(hiding)) {
+        each!(table.lease(PATIENCE), async { table.lease(PATIENCE).await?.revoke().await });
+    }
+    each!(node.open::<Bag<u32, u32>>("bag"));
+    each!(node.open::<Bag<u32, u32>>(Definition::declared(
+        "bag",
+        Declaration { kind: Kind::Bag, ..plain() }
+    )));
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
     each!(node.wait_for_members(9, SHORT), node.subscribe("news"), node.admin().save("t"));
     each!(node.capture(&node.raw_tables()), node.backup(None), node.wait_while_behind());
@@ -171,7 +178,9 @@ fn no_call_needs_tokio_or_minds_being_dropped() {
     let strict = cfg!(feature = "strict").then_some(Consistency::Strict);
     for consistency in [Consistency::Eventual, Consistency::Ordered].into_iter().chain(strict) {
         for node in &nodes[..2] {
-            let db = block_on(node.database_with(&format!("db-{consistency}"), consistency));
+            let db = block_on(node.open::<Database>(
+                Definition::new(&format!("db-{consistency}")).consistency(consistency),
+            ));
             let db = db.unwrap().with_ack(Ack::All, SHORT);
             call_keys(&db);
             call_raw(&db);
@@ -193,4 +202,15 @@ fn no_call_panics_for_a_runtime_that_is_missing_has_ended_or_has_no_timers() {
     let untimed = tokio::runtime::Builder::new_current_thread().build().unwrap();
     assert!(untimed.block_on(node.wait_for_members(2, SHORT)).is_err());
     each!(node.subscriber(0).settled(), node.leave(), node.stopped());
+}
+
+#[test]
+fn the_test_cluster_needs_no_tokio() {
+    let mut cluster = block_on(Cluster::start_with(2, |_, node| node));
+    each!(Cluster::start(1));
+    block_on(cluster.split(&[0]));
+    block_on(cluster.heal());
+    block_on(cluster.crash(1));
+    block_on(cluster.restart(1));
+    each!(cluster.settle());
 }

@@ -2,9 +2,10 @@
 
 use crate::common::{PATIENCE, cluster, cut_apart, declare, declared, heal_all, until};
 use crate::database::pair;
+use crate::verbs::Verbs;
 use std::time::{Duration, SystemTime};
-use tombolo::conflict::Choice;
-use tombolo::{Ack, Consistency};
+use tombolo::raw::Choice;
+use tombolo::{Ack, Consistency, Table};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -19,19 +20,19 @@ macro_rules! keep {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_of_values_and_collections_keep_the_expiry() {
     let (nodes, [_, db]) = pair(Consistency::Ordered).await;
-    let table = nodes[1].table::<u8, u8>("sessions").await.unwrap();
+    let table = nodes[1].open::<Table<u8, u8>>("sessions").await.unwrap();
     keep!(table.remaining(&0); table.insert(&0, &1).ttl(HOUR),
         table.compare_and_set(&0, Some(&1), Some(&2)), table.update(&0, |_| Some(3)),
         table.update_all(|_, _| Some(4)), table.insert_new(&0, &5));
     let counter = db.counter("counter");
-    keep!(counter.remaining(); counter.clone().with_ttl(HOUR).add(1), counter.add(-1));
+    keep!(counter.remaining(); counter.add(1).ttl(HOUR), counter.add(-1));
     let map = db.map::<u8, i64>("map");
-    keep!(map.remaining(); map.clone().with_ttl(HOUR).add(&1, 1), map.insert(&1, &7),
+    keep!(map.remaining(); map.add(&1, 1).ttl(HOUR), map.insert(&1, &7),
         map.add(&1, 1));
     let ranks = db.sorted_set::<u8>("ranks");
-    keep!(ranks.remaining(); ranks.clone().with_ttl(HOUR).add(&1, 1.0), ranks.insert(&1, 2.0));
+    keep!(ranks.remaining(); ranks.add(&1, 1.0).ttl(HOUR), ranks.insert(&1, 2.0));
     let list = db.list::<u8>("list");
-    keep!(list.remaining(); list.clone().with_ttl(HOUR).push_back(&1), list.move_front_to(&list),
+    keep!(list.remaining(); list.push_back(&1).ttl(HOUR), list.move_front_to(&list),
         list.push_back(&2), list.move_front_to(&list));
     assert_eq!(list.range(..).unwrap(), [2, 1]);
 }

@@ -8,10 +8,12 @@ use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 use std::time::{Duration, UNIX_EPOCH};
 use tombolo::admin::AdminError;
-use tombolo::conflict::Choice;
+use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 use tombolo::status::TableStatus;
-use tombolo::{Ack, CreateError, Declaration, Kind, Merge, Node, OwnerDown, Policy, Receipt};
+use tombolo::{
+    Ack, CreateError, Declaration, Definition, Kind, Merge, Node, OwnerDown, Policy, Receipt, Table,
+};
 
 /// Returns a declaration with four fragments.
 fn four(kind: Kind) -> Declaration {
@@ -326,7 +328,8 @@ async fn records_of_a_node_that_is_down_are_hidden_in_all_fragments() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_writes_are_acknowledged_in_every_fragment() {
     let (nodes, _) = cluster(2).await;
-    let table = nodes[0].table_with::<u32, u32>("x", four(Kind::Set)).await.unwrap();
+    let table =
+        nodes[0].open::<Table<u32, u32>>(Definition::declared("x", four(Kind::Set))).await.unwrap();
     let numbers = Vec::from_iter(0..100u32);
     let records = numbers.iter().zip(&numbers);
     let acked = table.insert_many(records).await.unwrap();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tombolo::{Ack, Consistency, Declaration, WriteError};
+use tombolo::{Ack, Consistency, Database, Declaration, Table, WriteError};
 use tombolo_world::{apply, simulated};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -25,10 +25,10 @@ async fn a_write_gives_a_key_of_any_type_its_expiry_only_once() {
     macro_rules! check {
         ($handle:expr, $($write:tt)+) => {
             assert_eq!($handle.touch(HOUR).await, Ok(false));
-            $handle.with_ttl(HOUR).$($write)+.await.unwrap();
-            $handle.with_ttl(9 * HOUR).$($write)+.await.unwrap();
+            $handle.$($write)+.ttl(HOUR).keep_ttl().await.unwrap();
+            $handle.$($write)+.ttl(9 * HOUR).keep_ttl().await.unwrap();
             assert!($handle.remaining().is_some_and(|left| left <= HOUR));
-            assert_eq!($handle.persist().await, Ok(true));
+            assert_eq!($handle.touch(None).await, Ok(true));
             assert_eq!($handle.remaining(), None);
             assert_eq!($handle.touch(Duration::from_millis(30)).await, Ok(true));
             until("it has expired", || !b.contains("k")).await;
@@ -62,7 +62,7 @@ async fn waiting_workers_on_all_nodes_get_each_element_once() {
     let (nodes, _) = cluster(3).await;
     let mut workers = JoinSet::new();
     for node in nodes.iter().cycle().take(6) {
-        let jobs = node.database("shop").await.unwrap().list::<Option<Job>>("jobs");
+        let jobs = node.open::<Database>("shop").await.unwrap().list::<Option<Job>>("jobs");
         workers.spawn(async move {
             let mut done = Vec::new();
             while let Some(job) = jobs.wait_pop_front(HOUR).await.unwrap().unwrap() {
@@ -71,7 +71,7 @@ async fn waiting_workers_on_all_nodes_get_each_element_once() {
             done
         });
     }
-    let jobs = nodes[1].database("shop").await.unwrap().list::<Option<Job>>("jobs");
+    let jobs = nodes[1].open::<Database>("shop").await.unwrap().list::<Option<Job>>("jobs");
     for job in (0..300).map(|id| Some(Job { id })).chain((0..6).map(|_| None)) {
         jobs.push_back(&job).await.unwrap();
     }
@@ -102,7 +102,7 @@ async fn one_guard_holds_a_lock_at_a_time() {
     let is_inside = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
     for node in nodes.iter().cycle().take(6) {
-        let lock = node.database("shop").await.unwrap().lock("l");
+        let lock = node.open::<Database>("shop").await.unwrap().lock("l");
         let is_inside = Arc::clone(&is_inside);
         tasks.spawn(async move {
             for round in 0..10 {
@@ -148,7 +148,7 @@ async fn the_lock_of_a_node_that_is_gone_is_free_after_its_lease() {
 async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
     let (_nodes, [a, b]) = pair(Consistency::Ordered).await;
     let stock = &b.counter("stock");
-    let orders = &b.list::<Job>("orders").with_ttl(HOUR);
+    let orders = &b.list::<Job>("orders");
     let last = &b.value::<Job>("last");
     let buyers = &b.set::<String>("buyers");
     let bought = &b.map::<String, i64>("bought");
@@ -156,14 +156,14 @@ async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
     stock.insert(5).await.unwrap();
     let buy = |id| {
         b.transaction(move |t| {
-            let count = orders.within(t).push_back(&Job { id })?;
-            last.within(t).insert(&Job { id })?;
-            assert_eq!(buyers.within(t).insert("ada")?, count == 1);
-            bought.within(t).add("ada", 1)?;
-            board.within(t).add("ada", 0.5)?;
-            assert_eq!(last.within(t).get()?, Some(Job { id }));
-            let left = stock.within(t).add(-1)?;
-            if left < 0 { Err(Box::<dyn Error>::from("sold out")) } else { Ok(count) }
+            let count = t.write(orders.push_back(&Job { id }).ttl(HOUR))?;
+            t.write(last.insert(&Job { id }))?;
+            assert_eq!(t.write(buyers.insert("ada"))?, count == 1);
+            t.write(bought.add("ada", 1))?;
+            t.write(board.add("ada", 0.5))?;
+            assert_eq!(t.read(last).get()?, Some(Job { id }));
+            let left = t.write(stock.add(-1))?;
+            if left < 0 { Err(Box::<dyn Error + Send + Sync>::from("sold out")) } else { Ok(count) }
         })
     };
     for id in 1..=7 {
@@ -174,10 +174,10 @@ async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
     assert_eq!(a.map::<String, i64>("bought").get("ada"), Ok(Some(5)));
     assert!(a.list::<Job>("orders").remaining().is_some());
     let seen = b.transaction(|t| {
-        assert!(buyers.within(t).contains("ada")? && bought.within(t).remove("ada")?);
-        assert!(orders.within(t).remove(&Job { id: 1 })?);
-        let first = orders.within(t).pop_front()?;
-        Ok::<_, WriteError>((first, orders.within(t).len()?, board.within(t).range(..)?))
+        assert!(t.read(buyers).contains("ada")? && t.write(bought.remove("ada"))?);
+        assert!(t.write(orders.remove(&Job { id: 1 }))?);
+        let first = t.write(orders.pop_front())?;
+        Ok::<_, WriteError>((first, t.read(orders).len()?, t.read(board).range(..)?))
     });
     assert_eq!(seen.await, Ok((Some(Job { id: 2 }), 3, vec![("ada".to_owned(), 2.5)])));
 }
@@ -185,8 +185,8 @@ async fn a_transaction_changes_handles_of_all_types_together_or_not_at_all() {
 #[apply(simulated)]
 async fn a_slow_third_node_costs_neither_an_element_nor_a_lock() {
     let (nodes, _) = cluster(3).await;
-    let jobs = nodes[1].database("jobs").await.unwrap();
-    let table = nodes[1].table::<u8, u8>("table").await.unwrap();
+    let jobs = nodes[1].open::<Database>("jobs").await.unwrap();
+    let table = nodes[1].open::<Table<u8, u8>>("table").await.unwrap();
     jobs.list::<u8>("queue").push_back(&7).await.unwrap();
     table.insert(&1, &7).await.unwrap();
     let lease = Duration::from_secs(3);
@@ -213,7 +213,7 @@ async fn a_waiter_gets_an_element_that_reaches_it_before_the_leader() {
     let mut lists = Vec::new();
     for node in &nodes {
         node.raw_table_with("jobs", Declaration::database(Consistency::Eventual)).await.unwrap();
-        lists.push(node.database("jobs").await.unwrap().with_ack(Ack::Local, PATIENCE));
+        lists.push(node.open::<Database>("jobs").await.unwrap().with_ack(Ack::Local, PATIENCE));
     }
     let mut queues = JoinSet::new();
     for queue in 0..16_u8 {

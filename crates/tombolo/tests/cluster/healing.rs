@@ -6,10 +6,11 @@ use crate::common::{
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use tombolo::conflict::{Choice, Resolution, Sibling};
+use tombolo::conflict::{Resolution, Sibling};
+use tombolo::raw::Choice;
 use tombolo::raw::RawTable;
 use tombolo::status::Outcome;
-use tombolo::{Ack, Declaration, Kind, Node, NodeEvent, OwnerDown, Policy};
+use tombolo::{Ack, Declaration, Definition, Kind, Node, NodeEvent, OwnerDown, Policy, Table};
 use tombolo_world::{apply, simulated};
 
 /// Starts three nodes with the table, and cuts n1 off from n2 and n3.
@@ -412,35 +413,34 @@ async fn a_policy_is_altered_while_writers_go_on() {
 #[apply(simulated)]
 async fn typed_tables_give_functions_for_versions_and_conflicts() {
     type Cart = (u64, Vec<String>);
-    let describe = |name: &str| {
-        let carts = |_: &String, carts: Vec<Cart>| {
-            let mut all: Vec<String> = carts.iter().flat_map(|cart| cart.1.clone()).collect();
-            all.sort();
-            all.dedup();
-            (!all.is_empty()).then_some((carts.iter().map(|cart| cart.0).max()?, all))
-        };
-        builder(name).version_of("rev", |cart: &Cart| cart.0.into()).resolver_of("carts", carts)
+    let union = |_: &String, carts: Vec<Cart>| {
+        let mut all: Vec<String> = carts.iter().flat_map(|cart| cart.1.clone()).collect();
+        all.sort();
+        all.dedup();
+        (!all.is_empty()).then_some((carts.iter().map(|cart| cart.0).max()?, all))
     };
-    let one = describe("n1").start().await.unwrap();
-    let two = describe("n2").join([one.status().address]).start().await.unwrap();
+    let one = builder("n1").start().await.unwrap();
+    let two = builder("n2").join([one.status().address]).start().await.unwrap();
     let nodes = [one, two];
     let mut versions = Vec::new();
     let mut carts = Vec::new();
     for node in &nodes {
-        let declared = |policy: &str| declared(policy);
-        let by_version =
-            node.table_with::<String, Cart>("versions", declared("last_version(rev)")).await;
-        versions.push(by_version.unwrap());
-        carts.push(
-            node.table_with::<String, Cart>("carts", declared("resolve(carts)")).await.unwrap(),
-        );
+        let by_version = Definition::<Table<String, Cart>>::new("versions");
+        versions.push(node.open(by_version.version("rev", |cart| cart.0.into())).await.unwrap());
+        let resolved = Definition::<Table<String, Cart>>::new("carts").resolve("carts", union);
+        carts.push(node.open(resolved).await.unwrap());
     }
     cut(&nodes).await;
     let key = "ada".to_owned();
     let cart = |rev: u64, item: &str| -> Cart { (rev, vec![item.to_owned()]) };
     for (node, cart) in [(0, cart(9, "tea")), (1, cart(3, "ink"))] {
         let acked = versions[node].insert(&key, &cart).await.unwrap();
-        versions[node].wait(acked.receipt.unwrap(), Ack::Count(1), PATIENCE).await.unwrap();
+        versions[node]
+            .acknowledged(acked.receipt.unwrap())
+            .ack(Ack::Count(1))
+            .timeout(PATIENCE)
+            .await
+            .unwrap();
         carts[node].insert(&key, &cart).await.unwrap();
     }
     heal_all(&nodes);
@@ -455,21 +455,19 @@ async fn typed_tables_give_functions_for_versions_and_conflicts() {
 #[apply(simulated)]
 async fn typed_resolvers_read_the_keys_of_either_kind() {
     type Seat = (String, i32);
-    let describe = |name: &str| {
-        let sum = |(room, number): &Seat, values: Vec<i32>| {
-            assert_eq!(room, "hall", "it was given another key");
-            Some(values.iter().sum::<i32>() + number)
-        };
-        builder(name).resolver_of("sum", sum)
+    let sum = |(room, number): &Seat, values: Vec<i32>| {
+        assert_eq!(room, "hall", "it was given another key");
+        Some(values.iter().sum::<i32>() + number)
     };
-    let one = describe("n1").start().await.unwrap();
-    let two = describe("n2").join([one.status().address]).start().await.unwrap();
+    let one = builder("n1").start().await.unwrap();
+    let two = builder("n2").join([one.status().address]).start().await.unwrap();
     let nodes = [one, two];
     let mut tables = Vec::new();
     for (name, kind) in [("set", Kind::Set), ("ordered", Kind::OrderedSet)] {
         for node in &nodes {
-            let declaration = Declaration { kind, ..declared("resolve(sum)") };
-            tables.push(node.table_with::<Seat, i32>(name, declaration).await.unwrap());
+            let declaration = Declaration { kind, ..Declaration::default() };
+            let seats = Definition::<Table<Seat, i32>>::declared(name, declaration);
+            tables.push(node.open(seats.resolve("sum", sum)).await.unwrap());
         }
     }
     cut(&nodes).await;

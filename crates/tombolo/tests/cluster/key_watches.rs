@@ -1,5 +1,6 @@
 //! Watched keys: the condition of a call, and the wait for an element.
 
+use crate::common::on_bytes;
 use crate::common::{PATIENCE, until};
 use crate::database::pair;
 use std::pin::pin;
@@ -80,7 +81,7 @@ async fn a_key_that_expires_has_changed_unless_it_had_expired_before() {
         at.set_mut(b"set")?.insert(b"member")?;
         at.set_expiry(b"set", soon).map_err(WriteError::from)
     };
-    leader.transaction(|t| fill(t.raw())).await.unwrap();
+    on_bytes(&leader, fill).await.unwrap();
     let early = ["string", "set"].map(|key| watch(&follower, key));
     let were_alive = follower.set::<String>("set").len() == Ok(1);
     until("both have expired", || follower.set::<String>("set").len() == Ok(0)).await;

@@ -8,7 +8,7 @@ use tombolo::raw::{
     AtomicOp, CollectionType, Edit, Expect, Expiry, RawTable, Transaction, cluster_time,
 };
 use tombolo::status::Verdict;
-use tombolo::{Ack, Declaration, Evict, Policy, Refused, WriteError};
+use tombolo::{Ack, Bag, Declaration, Evict, Policy, Refused, WriteError};
 
 #[tokio::test]
 async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() {
@@ -56,7 +56,7 @@ async fn a_node_that_joins_evicts_nothing() {
 #[tokio::test]
 async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
     let node = start("n1", &[]).await;
-    let bag = node.bag::<String, Vec<u8>>("b").await.unwrap();
+    let bag = node.open::<Bag<String, Vec<u8>>>("b").await.unwrap();
     let limit = Declaration { max_memory: Some(100_000), ..bag.raw().declaration() };
     node.admin().alter("b", limit).await.unwrap();
     let objects = |count: u8| (0..count).map(|it| ("k".to_owned(), vec![it; 1_000]));

@@ -1,17 +1,22 @@
 //! Tables whose leader orders every write, written through another node.
 
+use crate::common::on_bytes;
 use crate::common::{
     PATIENCE, cluster, content, cut_apart, declare, equal, heal_all, transact, until, value,
 };
 use crate::database::pair;
+use crate::verbs::Verbs;
+use crate::verbs::dump;
 use std::time::Duration;
-use tombolo::conflict::{Choice, ResolveError};
+use tombolo::conflict::ResolveError;
+use tombolo::raw::Choice;
 use tombolo::raw::{
     AtomicOp, Call, CollectionType, Edit, Expiry, RawTable, Transaction, TransactionError,
     cluster_time,
 };
 use tombolo::{
-    Ack, Acked, Consistency, Declaration, Evict, Node, OwnerDown, Policy, Table, WriteError,
+    Ack, Acked, Consistency, Declaration, Definition, Evict, Node, OwnerDown, Policy, Table,
+    WriteError,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -22,8 +27,9 @@ fn ordered() -> Declaration {
 
 async fn typed() -> (Vec<Node>, Table<u32, u32>, Table<u32, u32>) {
     let (nodes, _) = cluster(2).await;
-    let leader = nodes[0].table_with("o", ordered()).await.unwrap();
-    let follower = nodes[1].table_with("o", ordered()).await.unwrap();
+    let leader = nodes[0].open::<Table<_, _>>(Definition::declared("o", ordered())).await.unwrap();
+    let follower =
+        nodes[1].open::<Table<_, _>>(Definition::declared("o", ordered())).await.unwrap();
     (nodes, leader, follower)
 }
 
@@ -46,24 +52,26 @@ async fn every_write_of_a_typed_table_is_made_by_the_leader() {
     for table in [&follower, &leader] {
         table.insert(&1, &10).ttl(HOUR).await.unwrap();
         assert!(table.remaining(&1).is_some());
-        assert_eq!(table.replace(&1, &11).await.unwrap().previous, Ok(Some(10)));
+        assert_eq!(table.replace(&1, &11).await, Ok(Some(10)));
+        table.insert(&1, &11).await.unwrap();
         assert_eq!(table.remaining(&1), None);
         table.touch(&1, HOUR).await.unwrap();
         assert!(table.remaining(&1).is_some());
         assert_eq!(table.touch(&99, HOUR).await.unwrap().receipt, None);
-        assert_eq!(table.replace(&2, &20).await.unwrap().previous, Ok(None));
+        assert_eq!(table.replace(&2, &20).await, Ok(None));
         table.insert_many((3..10).map(|key| (key, 10 * key))).await.unwrap();
         assert!(table.remove(&2).await.unwrap().receipt.is_some());
         assert_eq!(table.remove(&2).await.unwrap().receipt, None);
         table.remove_many([3, 4, 99]).await.unwrap();
-        table.remove_object(&5, &50).await.unwrap();
-        table.remove_objects([(6, 60), (7, 0)]).await.unwrap();
+        for (key, value) in [(5, 50), (6, 60), (7, 0)] {
+            table.compare_and_set(&key, Some(&value), None).await.unwrap();
+        }
         let batch = table.batch().remove(&8).unwrap().insert(&12, &120).unwrap();
         batch.insert_until(&13, &130, cluster_time() + HOUR).unwrap().write().await.unwrap();
         assert!(table.remaining(&13).is_some());
         assert_eq!(table.take(&9).await, Ok(Some(90)));
         for node in [&follower, &leader] {
-            let mut left = node.dump();
+            let mut left = dump(node.iter());
             left.sort_unstable();
             assert_eq!(left, [(1, 11), (7, 70), (12, 120), (13, 130)]);
         }
@@ -99,7 +107,7 @@ async fn a_typed_write_waits_for_the_end_of_a_pause() {
     assert_eq!(early, Err(WriteError::Paused));
     let (written, ()) = tokio::join!(follower.insert(&2, &2), async { drop(pause) });
     written.unwrap();
-    assert_eq!(leader.dump(), [(2, 2)]);
+    assert_eq!(dump(leader.iter()), [(2, 2)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -204,7 +212,7 @@ async fn a_transaction_of_100_000_members_passes_through_a_follower() {
             at.rename(b"set", b"renamed")? && at.members(b"set", CollectionType::Set)?.is_empty(),
         )
     };
-    assert_eq!(follower.transaction(|t| fill(t.raw())).await, Ok(true));
+    assert_eq!(on_bytes(&follower, fill).await, Ok(true));
     assert_eq!(
         [&leader, &follower].map(|it| it.set::<String>("renamed").len()),
         [Ok(100_000), Ok(100_000)]
@@ -242,7 +250,7 @@ async fn a_counter_never_outlives_its_expiry() {
     nodes[0].set_procedure("limit", |at, key| vec![limit(at, key).unwrap().into()]);
     for _ in 0..50 {
         assert_eq!(
-            follower.transaction(|at| Ok::<_, WriteError>(limit(at.raw(), b"proposed")?)).await,
+            on_bytes(&follower, |at| Ok::<_, WriteError>(limit(at, b"proposed")?)).await,
             Ok(true)
         );
         for (argument, long) in [(&b"long"[..], true), (b"short", false)] {

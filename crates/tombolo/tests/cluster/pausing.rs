@@ -12,7 +12,7 @@ async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Tabl
     let (nodes, _) = cluster(count).await;
     let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
     let tables = declare(&nodes, "numbers", &typed).await;
-    let table = nodes[0].table("numbers").await.unwrap();
+    let table = nodes[0].open::<Table<_, _>>("numbers").await.unwrap();
     (nodes, tables, table)
 }
 

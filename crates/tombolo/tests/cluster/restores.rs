@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
-use tombolo::{Ack, Consistency, Declaration, Evict, Kind, Node, WriteError};
+use tombolo::{Ack, Consistency, Database, Declaration, Evict, Kind, Node, WriteError};
 
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
@@ -279,7 +279,7 @@ async fn a_stream_that_is_restored_in_a_split_delivers_the_entries_of_the_other_
     let (nodes, _) = database().await;
     let mut streams = Vec::new();
     for node in &nodes {
-        streams.push(node.database("db").await.unwrap().stream::<String, u8>("s"));
+        streams.push(node.open::<Database>("db").await.unwrap().stream::<String, u8>("s"));
     }
     streams[0].create_group("g").await.unwrap();
     let saved = streams[0].push([("n", &1)]).await.unwrap();

@@ -1,11 +1,15 @@
 //! Types of keys and values that typed tables store, or refuse.
 
 use crate::common::{cluster, cut_apart, heal_all, start, until, whole};
+use crate::verbs::Verbs;
+use crate::verbs::dump;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
-use tombolo::{Compact, Compared, Declaration, Kind, Node, Policy, Table, Versioned, WriteError};
+use tombolo::{
+    Bag, Compact, Declaration, Definition, Kind, Node, Policy, Table, Versioned, WriteError,
+};
 
 #[derive(Serialize, Deserialize, PartialEq, Clone, Debug)]
 #[serde(tag = "type")]
@@ -43,12 +47,12 @@ fn ada() -> User {
 
 async fn stores<T>(node: &Node, name: &str, value: T)
 where
-    T: Serialize + DeserializeOwned + PartialEq + Debug,
+    T: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
 {
-    let table = node.table::<String, T>(name).await.unwrap();
+    let table = node.open::<Table<String, T>>(name).await.unwrap();
     table.insert("k", &value).await.unwrap();
     assert_eq!(table.get("k").unwrap().as_ref(), Some(&value));
-    let bag = node.bag::<String, T>(&format!("{name}-bag")).await.unwrap();
+    let bag = node.open::<Bag<String, T>>(&format!("{name}-bag")).await.unwrap();
     bag.insert("k", &value).await.unwrap();
     assert!(bag.contains_object("k", &value));
     assert_eq!(bag.get_all("k").unwrap(), [value]);
@@ -71,16 +75,16 @@ async fn values_are_read_as_they_were_written() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_are_found_again_and_read_as_they_were_written() {
     let a = start("a", &[]).await;
-    let ids = a.table::<[u8; 4], u32>("ids").await.unwrap();
+    let ids = a.open::<Table<[u8; 4], u32>>("ids").await.unwrap();
     ids.insert(&[1, 2, 3, 200], &7).await.unwrap();
     assert_eq!(ids.get(&[1, 2, 3, 200]).unwrap(), Some(7));
-    assert_eq!(ids.dump(), [([1, 2, 3, 200], 7)]);
+    assert_eq!(dump(ids.iter()), [([1, 2, 3, 200], 7)]);
 
-    let lists = a.table::<Vec<u16>, u32>("lists").await.unwrap();
+    let lists = a.open::<Table<Vec<u16>, u32>>("lists").await.unwrap();
     lists.insert(&vec![1, 2], &7).await.unwrap();
     assert_eq!(lists.get(&[1, 2][..]).unwrap(), Some(7));
 
-    let mixed = a.table::<Id, u32>("mixed").await.unwrap();
+    let mixed = a.open::<Table<Id, u32>>("mixed").await.unwrap();
     mixed.insert_many([(Id::Number(1), 1), (Id::Name("1".to_owned()), 2)]).await.unwrap();
     assert_eq!(mixed.get(&Id::Name("1".to_owned())).unwrap(), Some(2));
     assert_eq!(mixed.keys().filter(|key| key.is_ok()).count(), 2);
@@ -88,33 +92,33 @@ async fn keys_are_found_again_and_read_as_they_were_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_of_another_version_reads_the_fields_that_it_knows() {
-    #[derive(Serialize, Deserialize, PartialEq, Debug)]
+    #[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
     struct Newer {
         age: u64,
         email: Option<String>,
         name: String,
     }
     let a = start("a", &[]).await;
-    let old = a.table::<String, User>("users").await.unwrap();
-    let new = a.table::<String, Newer>("users").await.unwrap();
+    let old = a.open::<Table<String, User>>("users").await.unwrap();
+    let new = a.open::<Table<String, Newer>>("users").await.unwrap();
     old.insert("ada", &ada()).await.unwrap();
     let read = new.get("ada").unwrap().unwrap();
     assert_eq!(read, Newer { age: 36, email: None, name: "ada".to_owned() });
     new.insert("ada", &Newer { email: Some("ada@example.org".to_owned()), ..read }).await.unwrap();
     assert_eq!(old.get("ada").unwrap(), Some(ada()));
-    assert!(a.table::<String, Vec<User>>("users").await.unwrap().get("ada").is_err());
+    assert!(a.open::<Table<String, Vec<User>>>("users").await.is_err());
 
     // The bytes of the newer version have another order and another field.
     let older = User { age: 37, ..ada() };
     let outcome = old.compare_and_set("ada", Some(&ada()), Some(&older)).await.unwrap();
-    assert!(matches!(outcome, Compared::Set(_)), "{outcome:?}");
+    assert!(outcome);
     let outcome = old.compare_and_set("ada", Some(&ada()), None).await.unwrap();
-    assert_eq!(outcome, Compared::Differs(Some(older.clone())));
+    assert!(!outcome);
     let newer = new.get("ada").unwrap().unwrap();
-    new.remove_object("ada", &Newer { age: 36, ..newer }).await.unwrap();
+    new.compare_and_set("ada", Some(&Newer { age: 36, ..newer }), None).await.unwrap();
     assert!(new.contains("ada"));
     let newer = new.get("ada").unwrap().unwrap();
-    new.remove_object("ada", &newer).await.unwrap();
+    new.compare_and_set("ada", Some(&newer), None).await.unwrap();
     assert!(!new.contains("ada"));
 }
 
@@ -130,7 +134,11 @@ async fn the_greatest_version_of_a_typed_value_stays() {
     let declared = Declaration { policy, ..Declaration::default() };
     let mut pages = Vec::new();
     for node in &nodes {
-        pages.push(node.table_with::<u8, Page>("pages", declared.clone()).await.unwrap());
+        pages.push(
+            node.open::<Table<u8, Page>>(Definition::declared("pages", declared.clone()))
+                .await
+                .unwrap(),
+        );
     }
     cut_apart(&nodes[..1], &nodes[1..]);
     pages[0].insert(&1, &Page { version: 300 }).await.unwrap();
@@ -144,7 +152,7 @@ async fn the_greatest_version_of_a_typed_value_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hash_maps_are_compared_without_their_order() {
     let a = start("a", &[]).await;
-    let table = a.table::<u8, HashMap<u32, HashMap<String, u8>>>("t").await.unwrap();
+    let table = a.open::<Table<u8, HashMap<u32, HashMap<String, u8>>>>("t").await.unwrap();
     let inner = HashMap::from_iter((0..20).map(|number| (number.to_string(), number)));
     let value = HashMap::from_iter((0..20).map(|number| (number, inner.clone())));
     table.insert(&1, &value).await.unwrap();
@@ -152,10 +160,10 @@ async fn hash_maps_are_compared_without_their_order() {
     changed.remove(&7);
     let read = table.get(&1).unwrap();
     let outcome = table.compare_and_set(&1, read.as_ref(), Some(&changed)).await.unwrap();
-    assert!(matches!(outcome, Compared::Set(_)), "{outcome:?}");
-    table.remove_object(&1, &value).await.unwrap();
+    assert!(outcome);
+    table.compare_and_set(&1, Some(&value), None).await.unwrap();
     assert_eq!(table.get(&1).unwrap(), Some(changed.clone()));
-    table.remove_object(&1, &changed).await.unwrap();
+    table.compare_and_set(&1, Some(&changed), None).await.unwrap();
     assert!(table.is_empty());
 }
 
@@ -173,16 +181,17 @@ where
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_could_not_be_read_back_is_refused() {
     let a = start("a", &[]).await;
-    let table = a.table::<u8, Tagged>("flattened").await.unwrap();
+    let table = a.open::<Table<u8, Tagged>>("flattened").await.unwrap();
     let more = BTreeMap::from([("name".to_owned(), serde_json::json!("eve"))]);
     refuses(&table, &1, &Tagged { user: ada(), more }, "duplicate field `name`").await;
 
-    let table = a.table::<u8, Compact<Event>>("compact").await.unwrap();
+    let table = a.open::<Table<u8, Compact<Event>>>("compact").await.unwrap();
     refuses(&table, &1, &Compact(Event::Left), "change its type").await;
 
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    let table = a.table_with::<Id, u8>("untagged", ordered.clone()).await.unwrap();
+    let table =
+        a.open::<Table<Id, u8>>(Definition::declared("untagged", ordered.clone())).await.unwrap();
     refuses(&table, &Id::Number(1), &1, "the key cannot be read again").await;
-    let table = a.table_with::<User, u8>("skipped", ordered).await.unwrap();
+    let table = a.open::<Table<User, u8>>(Definition::declared("skipped", ordered)).await.unwrap();
     refuses(&table, &ada(), &1, "\"nick\" is skipped").await;
 }

@@ -59,7 +59,7 @@ async fn an_entry_wakes_every_reader_and_every_group_and_stays_pending() {
     for group in ["packers", "clerks"] {
         b.create_group(group).await.unwrap();
     }
-    let push = databases[0].transaction(|t| a.within(t).push([("apples", &3)]));
+    let push = databases[0].transaction(|t| t.write(a.push([("apples", &3)])));
     let (one, other, packer, clerk, id) = tokio::join!(
         b.wait_after(StreamId::MIN, 9, PATIENCE),
         b.wait_after(StreamId::MIN, 9, PATIENCE),

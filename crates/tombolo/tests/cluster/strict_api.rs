@@ -2,11 +2,14 @@
 
 use crate::backups::{counts, file, options, try_restore};
 use crate::common::{builder, cut_apart, equal, heal_all, start, until, whole};
+use crate::verbs::Verbs;
+use crate::verbs::dump;
 use std::time::Duration;
 use tempfile::TempDir;
 use tombolo::backup::BackupError;
 use tombolo::{
-    Ack, Consistency, CreateError, Database, Declaration, Node, Table, WatchEvent, WriteError,
+    Ack, Consistency, CreateError, Database, Declaration, Definition, Node, Table, WatchEvent,
+    WriteError,
 };
 use tombolo_world::{apply, simulated};
 
@@ -25,7 +28,10 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
     whole(&nodes).await;
     let mut databases = Vec::new();
     for node in &nodes {
-        let database = node.database_with("db", Consistency::Strict).await.unwrap();
+        let database = node
+            .open::<Database>(Definition::new("db").consistency(Consistency::Strict))
+            .await
+            .unwrap();
         database.latest().await.unwrap();
         databases.push(database);
     }
@@ -38,7 +44,7 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
 
 async fn table(node: &Node) -> Table<String, u32> {
     let strict = Declaration { consistency: Consistency::Strict, ..Declaration::default() };
-    node.table_with("t", strict).await.unwrap()
+    node.open::<Table<_, _>>(Definition::declared("t", strict)).await.unwrap()
 }
 
 /// Cuts the last node off, and waits until the others have a leader.
@@ -56,24 +62,25 @@ async fn typed_writes_and_awaited_reads_have_one_order_on_all_nodes() {
         let [one, two, three] = [0, 1, 2].map(|at| &tables[(at + round as usize) % 3]);
         assert!(one.insert_new("a", &round).await.unwrap());
         assert_eq!(two.latest().await.unwrap().get("a").unwrap(), Some(round));
-        assert_eq!(three.replace("a", &10).await.unwrap().previous.unwrap(), Some(round));
+        assert_eq!(three.replace("a", &10).await.unwrap(), Some(round));
         assert_eq!(one.update("a", |held| Some(held? + 1)).await.unwrap(), Some(11));
         two.batch().remove("a").unwrap().insert("b", &1).unwrap().write().await.unwrap();
         assert_eq!(three.update_all(|_, held| Some(held + 1)).await.unwrap(), 1);
         let moved = one.transaction(|t| {
-            let held = t.get("b")?.unwrap_or(0);
-            t.insert("c", &held)?;
-            t.remove("b")
+            let held = t.read(one).get("b")?.unwrap_or(0);
+            t.write(one.insert("c", &held))?;
+            t.write(one.take("b"))
         });
-        assert!(moved.await.unwrap());
-        assert!(two.remove_object("c", &2).await.unwrap().receipt.is_some());
+        assert_eq!(moved.await, Ok(Some(2)));
+        assert!(two.compare_and_set("c", Some(&2), None).await.unwrap());
         assert!(three.remove("c").await.unwrap().receipt.is_none());
     }
     tables[2].insert("a", &1).ack(Ack::Stable).await.unwrap();
     assert_eq!(tables[0].remote_dump("n3").await.unwrap(), [("a".to_owned(), 1)]);
     until("the copies agree", || tables[0].raw().converged().converged).await;
     assert!(tables[0].fresh_within(MINUTE).is_err());
-    let ordered = nodes[0].database_with("db", Consistency::Ordered).await;
+    let ordered =
+        nodes[0].open::<Database>(Definition::new("db").consistency(Consistency::Ordered)).await;
     assert!(matches!(ordered, Err(CreateError::Mismatch(_))));
 }
 
@@ -90,7 +97,7 @@ async fn a_time_to_live_counts_from_its_write_and_a_watch_sees_its_end() {
     table.insert("long", &1).await.unwrap();
     tokio::time::sleep(SHORT).await;
     let before = tombolo::raw::cluster_time();
-    assert!(table.transaction(|t| t.touch("long", MINUTE)).await.unwrap());
+    assert!(table.transaction(|t| t.write(table.touch("long", MINUTE))).await.is_ok());
     let mut expires = None;
     table.raw().for_each(|_, record| expires = record.expires);
     assert!(expires > Some(before + MINUTE - SHORT / 2));
@@ -130,7 +137,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
     let mut waiting = databases[2].raw().watch_keys([&b"jobs"[..]]);
     isolate_last(&nodes, &databases).await;
     databases[0].remove("deleted").await.unwrap();
-    databases[0].list::<u32>("jobs").with_ttl(MINUTE).push_back(&7).await.unwrap();
+    databases[0].list::<u32>("jobs").push_back(&7).ttl(MINUTE).await.unwrap();
     databases[0].counter("count").add(3).await.unwrap();
     let large = "v".repeat(1 << 20);
     for _ in 0..24 {
@@ -142,7 +149,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
     tokio::time::timeout(MINUTE, waiting.arrival()).await.unwrap();
 
     let learner = start("n4", &[&nodes[0]]).await;
-    let learned = learner.database("db").await.unwrap().with_ack(Ack::All, MINUTE);
+    let learned = learner.open::<Database>("db").await.unwrap().with_ack(Ack::All, MINUTE);
     for (database, count) in [(&databases[2].with_ack(Ack::All, MINUTE), 4), (&learned, 5)] {
         assert!(!database.latest().await.unwrap().contains("deleted"));
         assert!(database.list::<u32>("jobs").remaining().is_some());
@@ -157,7 +164,7 @@ async fn a_learner_and_a_node_that_missed_the_compacted_log_get_everything() {
 async fn a_backup_of_any_node_has_every_acknowledged_write_and_can_be_restored() {
     let (_dir, nodes, databases) = trio().await;
     databases[0].set::<u32>("set").insert(&1).await.unwrap();
-    databases[0].counter("count").with_ttl(MINUTE).add(3).await.unwrap();
+    databases[0].counter("count").add(3).ttl(MINUTE).await.unwrap();
     let file = file(&nodes[2], None).await;
     databases[0].remove("set").await.unwrap();
     databases[0].counter("count").add(1).await.unwrap();
@@ -179,7 +186,7 @@ async fn the_records_of_a_node_that_goes_down_are_removed() {
     tables[2].insert_many([("n2".to_owned(), 1), ("n3".to_owned(), 1)]).await.unwrap();
     tables[0].latest().await.unwrap();
     nodes[2].leave().await;
-    until("only n2 is left", || tables[0].dump() == [("n2".to_owned(), 1)]).await;
+    until("only n2 is left", || dump(tables[0].iter()) == [("n2".to_owned(), 1)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

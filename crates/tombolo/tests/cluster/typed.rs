@@ -1,6 +1,9 @@
 //! Typed tables, bags and records over several nodes.
 
 use crate::common::{PATIENCE, start, until, whole};
+use crate::verbs::Steps;
+use crate::verbs::Verbs;
+use crate::verbs::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -10,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 use tombolo::{
-    Ack, CreateError, Declaration, Kind, Node, OwnerDown, Policy, ReadError, Record, Table,
-    WriteError,
+    Ack, Bag, CreateError, Declaration, Definition, Kind, Node, OwnerDown, Policy, ReadError,
+    Table, WriteError,
 };
 
 async fn two() -> [Node; 2] {
@@ -51,8 +54,9 @@ fn churn(table: &Table<i64, u64>, over: &Arc<AtomicBool>) -> tokio::task::JoinHa
 
 async fn iterates_exactly_once(declaration: Declaration) {
     let [a, b] = two().await;
-    let here = a.table_with::<i64, u64>("t", declaration.clone()).await.unwrap();
-    let there = b.table_with::<i64, u64>("t", declaration).await.unwrap();
+    let here =
+        a.open::<Table<i64, u64>>(Definition::declared("t", declaration.clone())).await.unwrap();
+    let there = b.open::<Table<i64, u64>>(Definition::declared("t", declaration)).await.unwrap();
     let staying: Vec<(i64, u64)> = (0..3_000).map(|number| (number, 0)).collect();
     here.insert_many(staying).await.unwrap();
     let over = Arc::new(AtomicBool::new(false));
@@ -92,8 +96,8 @@ async fn ordered_iterators_show_what_stays_exactly_once_beside_writers() {
 async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
     let [a, b] = two().await;
     type Key = (i32, String, Option<i8>);
-    let here = a.table_with::<Key, u32>("o", ordered()).await.unwrap();
-    let there = b.table_with::<Key, u32>("o", ordered()).await.unwrap();
+    let here = a.open::<Table<Key, u32>>(Definition::declared("o", ordered())).await.unwrap();
+    let there = b.open::<Table<Key, u32>>(Definition::declared("o", ordered())).await.unwrap();
     let mut keys: Vec<Key> = Vec::new();
     for number in [300, -1, 0, 7, i32::MIN, -300, i32::MAX] {
         for text in ["b", "", "a\0", "a", "ab", "a\0b", "é"] {
@@ -121,7 +125,7 @@ async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
     let below = keys.iter().rfind(|key| **key < low).unwrap();
     assert_eq!(&there.previous(&low).unwrap().unwrap().0, below);
 
-    let hashed = a.table::<u8, u8>("hashed").await.unwrap();
+    let hashed = a.open::<Table<u8, u8>>("hashed").await.unwrap();
     let refused = hashed.range(..).err().unwrap();
     assert!(matches!(refused, ReadError::NotOrdered(_)), "{refused}");
 }
@@ -129,7 +133,7 @@ async fn an_ordered_table_has_the_order_of_its_keys_on_every_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_range_is_read_from_both_ends_at_once() {
     let a = start("a", &[]).await;
-    let table = a.table_with::<i32, ()>("o", ordered()).await.unwrap();
+    let table = a.open::<Table<i32, ()>>(Definition::declared("o", ordered())).await.unwrap();
     table.insert_many((-500..500).map(|number| (number, ()))).await.unwrap();
     for ends in [[true, false].repeat(500), vec![true; 1_000], vec![false; 1_000]] {
         let mut range = table.range(..).unwrap();
@@ -150,48 +154,11 @@ async fn a_range_is_read_from_both_ends_at_once() {
     assert_eq!(items(table.range(490..).unwrap()).len(), 10);
 }
 
-#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
-struct Session {
-    token: (u32, String),
-    user: String,
-}
-
-impl Record for Session {
-    type Key = (u32, String);
-
-    fn key(&self) -> Self::Key {
-        self.token.clone()
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn records_are_found_by_their_own_keys() {
-    let [a, b] = two().await;
-    let here = a.records::<Session>("sessions").await.unwrap();
-    let there = b.records::<Session>("sessions").await.unwrap();
-    let session = |number: u32, user: &str| Session {
-        token: (number, "s".to_owned()),
-        user: user.to_owned(),
-    };
-    let all = [session(1, "ada"), session(2, "grace"), session(3, "edsger")];
-    here.insert_many(&all).await.unwrap();
-    assert_eq!(there.get(&all[1].key()).unwrap().as_ref(), Some(&all[1]));
-    let replaced = there.replace(&session(2, "barbara")).await.unwrap();
-    assert_eq!(replaced.previous.unwrap().as_ref(), Some(&all[1]));
-    let unmade = here.remove_record(&all[1]).await.unwrap();
-    assert!(unmade.receipt.is_none() && here.contains(&all[1].key()), "it has changed since");
-    here.remove_record(&session(2, "barbara")).await.unwrap();
-    here.remove(&all[0].key()).await.unwrap();
-    assert_eq!(there.dump(), [all[2].clone()]);
-    assert_eq!(there.find(|session| session.user == "edsger").unwrap(), all[2]);
-    assert_eq!(there.remote_dump("a").await.unwrap(), [all[2].clone()]);
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bag_holds_many_objects_a_key() {
     let [a, b] = two().await;
-    let here = a.bag::<String, (String, u16)>("services").await.unwrap();
-    let there = b.bag::<String, (String, u16)>("services").await.unwrap();
+    let here = a.open::<Bag<String, (String, u16)>>("services").await.unwrap();
+    let there = b.open::<Bag<String, (String, u16)>>("services").await.unwrap();
     let object = |host: &str, port| (host.to_owned(), port);
     here.insert("web", &object("h1", 80)).await.unwrap();
     there.insert("web", &object("h2", 80)).await.unwrap();
@@ -211,8 +178,8 @@ async fn a_bag_holds_many_objects_a_key() {
     assert_eq!(here.len(), 4);
     assert_eq!(BTreeSet::from_iter(items(here.keys())).len(), 3);
     assert_eq!(items(here.keys()).len(), 3);
-    assert_eq!(here.filter(|_, (_, port)| *port == 80).count(), 2);
-    let mut dumps = [here.dump(), there.dump()];
+    assert_eq!(here.iter().flatten().filter(|(_, (_, port))| *port == 80).count(), 2);
+    let mut dumps = [dump(here.iter()), dump(there.iter())];
     dumps.iter_mut().for_each(|dump| dump.sort());
     let mut remote = here.remote_dump("b").await.unwrap();
     remote.sort();
@@ -231,25 +198,18 @@ async fn a_bag_holds_many_objects_a_key() {
     assert_eq!((here.len(), here.get_all("web").unwrap()), (2, vec![]));
     until("the bags are equal", || here.fingerprint() == there.fingerprint()).await;
 
-    let error = a.table_with::<u8, u8>("s", here.raw().declaration()).await.err().unwrap();
+    let error = a
+        .open::<Table<u8, u8>>(Definition::declared("s", here.raw().declaration()))
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, CreateError::Kind(_, Kind::Bag)), "{error}");
-    let error = a.bag_with::<u8, u8>("s", Declaration::default()).await.err().unwrap();
+    let error = a
+        .open::<Bag<u8, u8>>(Definition::declared("s", Declaration::default()))
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(error, CreateError::Kind(_, Kind::Set)), "{error}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn put_returns_the_previous_value() {
-    let [a, b] = two().await;
-    let here = a.table::<String, u32>("t").await.unwrap();
-    let there = b.table::<String, u32>("t").await.unwrap();
-    assert_eq!(here.replace("k", &1).await.unwrap().previous, Ok(None));
-    let replaced = there.replace("k", &2).await.unwrap();
-    assert_eq!((replaced.previous, &*replaced.acked.by), (Ok(Some(1)), &["a".to_owned()][..]));
-    assert_eq!(here.get("k").unwrap(), Some(2));
-    let of_texts = b.table::<String, String>("t").await.unwrap();
-    let replaced = of_texts.replace("k", "text").await.unwrap();
-    assert!(replaced.previous.is_err(), "the put was made, and what it replaced was no text");
-    assert_eq!(of_texts.get("k").unwrap().as_deref(), Some("text"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -258,8 +218,9 @@ async fn records_live_as_long_as_they_are_told() {
     let ttl = Duration::from_secs(100);
     let declaration =
         Declaration { ttl: Some(Duration::from_millis(100_000)), ..Declaration::default() };
-    let here = a.table_with::<u8, String>("t", declaration.clone()).await.unwrap();
-    let there = b.table_with::<u8, String>("t", declaration).await.unwrap();
+    let here =
+        a.open::<Table<u8, String>>(Definition::declared("t", declaration.clone())).await.unwrap();
+    let there = b.open::<Table<u8, String>>(Definition::declared("t", declaration)).await.unwrap();
     let about = |left: Option<Duration>, all: Duration| {
         left.is_some_and(|left| left > all / 2 && left <= all)
     };
@@ -283,8 +244,8 @@ async fn records_live_as_long_as_they_are_told() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     let [a, b] = two().await;
-    let here = a.table::<u32, u32>("t").await.unwrap();
-    let there = b.table::<u32, u32>("t").await.unwrap();
+    let here = a.open::<Table<u32, u32>>("t").await.unwrap();
+    let there = b.open::<Table<u32, u32>>("t").await.unwrap();
     drop(here.insert(&1, &1));
     drop(here.replace(&1, &1));
     drop(here.insert_many((0..100).map(|number| (number, number))));
@@ -305,7 +266,8 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
     let error = here.insert(&1, &2).ack(Ack::Count(9)).timeout(Duration::ZERO).await.unwrap_err();
     let WriteError::Timeout(late) = error else { panic!("{error}") };
     assert_eq!(here.get(&1).unwrap(), Some(2));
-    let acked = here.wait(late.receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    let acked =
+        here.acknowledged(late.receipt.unwrap()).ack(Ack::All).timeout(PATIENCE).await.unwrap();
     assert_eq!(*acked.by, ["b"]);
     let mut requests = tokio::task::JoinSet::new();
     for number in 0..20 {
@@ -320,13 +282,13 @@ async fn a_write_does_nothing_before_it_is_polled_and_all_of_it_afterwards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn of_many_records_none_is_written_if_one_cannot_be() {
     let a = start("a", &[]).await;
-    let table = a.table::<u32, Vec<u8>>("t").await.unwrap();
+    let table = a.open::<Table<u32, Vec<u8>>>("t").await.unwrap();
     let fits = vec![0; 10];
     let error = table.insert_many([(1, &fits), (2, &vec![0; 65 << 20])]).await.unwrap_err();
     assert!(matches!(error, WriteError::TooLarge { .. }), "{error}");
     assert!(table.is_empty());
 
-    let keyed = a.table::<Unwritable, u8>("keyed").await.unwrap();
+    let keyed = a.open::<Table<Unwritable, u8>>("keyed").await.unwrap();
     let error = keyed.insert_many([(Unwritable(false), 1), (Unwritable(true), 2)]).await;
     assert!(matches!(error, Err(WriteError::Encode(_))), "{error:?}");
     assert!(keyed.is_empty() && !keyed.contains(&Unwritable(true)));
@@ -349,17 +311,17 @@ impl Serialize for Unwritable {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
-    let table = a.table_with::<String, u32>("t", ordered()).await.unwrap();
+    let table = a.open::<Table<String, u32>>(Definition::declared("t", ordered())).await.unwrap();
+    // Other programs open the table with other types while it is empty.
+    let numbers = a.open::<Table<u8, u32>>(Definition::declared("t", ordered())).await.unwrap();
+    let flags = a.open::<Table<String, bool>>(Definition::declared("t", ordered())).await.unwrap();
     table.insert("b", &7).await.unwrap();
-    // Another program opens the table with other types.
-    let numbers = a.table_with::<u8, u32>("t", ordered()).await.unwrap();
     numbers.insert(&200, &7).await.unwrap();
-    let flags = a.table_with::<String, bool>("t", ordered()).await.unwrap();
     flags.insert("a", &true).await.unwrap();
     let read: Vec<_> = table.iter().collect();
     let good: Vec<_> = read.iter().filter_map(|item| item.as_ref().ok()).collect();
     assert_eq!((read.len(), good), (3, vec![&("b".to_owned(), 7)]));
-    assert_eq!(table.dump(), [("b".to_owned(), 7)]);
+    assert_eq!(dump(table.iter()), [("b".to_owned(), 7)]);
     let error = table.iter().find_map(Result::err).unwrap();
     assert!(error.to_string().contains("\"t\""), "{error}");
     assert!(matches!(table.first(), Err(ReadError::Decode(_))));
@@ -371,11 +333,11 @@ async fn a_hide_tables_records_are_iterated_as_a_reader_sees_them() {
     let policy = Policy::Newest;
     let owner_down = OwnerDown::Hide;
     let declared = Declaration { policy, owner_down, ..Declaration::default() };
-    let here = a.table_with::<u8, u8>("t", declared.clone()).await.unwrap();
-    let there = b.table_with::<u8, u8>("t", declared).await.unwrap();
+    let here = a.open::<Table<u8, u8>>(Definition::declared("t", declared.clone())).await.unwrap();
+    let there = b.open::<Table<u8, u8>>(Definition::declared("t", declared)).await.unwrap();
     here.insert(&1, &1).await.unwrap();
     there.insert(&2, &2).await.unwrap();
-    assert_eq!(here.dump().len(), 2);
+    assert_eq!(dump(here.iter()).len(), 2);
     b.leave().await;
     until("what b wrote is hidden", || items(here.keys()) == [1]).await;
 }
@@ -399,11 +361,11 @@ async fn an_object_of_a_bag_can_be_deleted_after_its_type_has_changed() {
         z: Option<u8>,
     }
     let [node, _] = two().await;
-    let old = node.bag::<u8, Old>("points").await.unwrap();
+    let old = node.open::<Bag<u8, Old>>("points").await.unwrap();
     old.insert(&1, &Old { x: 1, y: 2 }).await.unwrap();
-    let reordered = node.bag::<u8, Reordered>("points").await.unwrap();
+    let reordered = node.open::<Bag<u8, Reordered>>("points").await.unwrap();
     assert!(reordered.contains_object(&1, &Reordered { y: 2, x: 1 }));
-    let extended = node.bag::<u8, Extended>("points").await.unwrap();
+    let extended = node.open::<Bag<u8, Extended>>("points").await.unwrap();
     extended.remove_object(&1, &Extended { x: 1, y: 2, z: Some(3) }).await.unwrap();
     assert_eq!(old.len(), 1);
     extended.remove_object(&1, &Extended { x: 1, y: 2, z: None }).await.unwrap();

@@ -1,11 +1,11 @@
 //! Writes to keys with siblings, where the table's function is missing or fails.
 
-use crate::common::{builder, cut_apart, declared, heal_all, start, until, whole};
+use crate::common::{cut_apart, declared, heal_all, start, until, whole};
+use crate::verbs::Verbs;
 use parking_lot::RwLock;
-use std::sync::Arc;
 use std::time::Duration;
 use tombolo::admin::AdminError;
-use tombolo::{Compared, Consistency, Declaration, Node, Table, WriteError};
+use tombolo::{Consistency, Declaration, Definition, Node, Table, WriteError};
 use tombolo_world::{apply, simulated};
 
 /// Each bit of a value is an item.
@@ -16,18 +16,23 @@ const PANICS: u32 = 0;
 /// The key for which the resolver waits at its gate.
 const HANGS: u32 = 1;
 
-/// Starts n1, which leads and has no functions, and two programs.
-async fn beside_a_daemon(gate: &Arc<RwLock<()>>) -> Vec<Node> {
+static GATE: RwLock<()> = RwLock::new(());
+
+fn union(key: &u32, carts: Vec<u8>) -> Option<u8> {
+    assert_ne!(*key, PANICS);
+    carts.into_iter().reduce(|all, cart| all | cart)
+}
+
+fn gated(key: &u32, carts: Vec<u8>) -> Option<u8> {
+    let _passed = (*key == HANGS).then(|| GATE.read());
+    union(key, carts)
+}
+
+/// Starts n1, which leads and will have no functions, and two programs.
+async fn beside_a_daemon() -> Vec<Node> {
     let mut nodes = vec![start("n1", &[]).await];
     for name in ["n2", "n3"] {
-        let gate = Arc::clone(gate);
-        let program = builder(name).resolver_of("union", move |key: &u32, carts: Vec<u8>| {
-            assert_ne!(*key, PANICS);
-            let _passed = (*key == HANGS).then(|| gate.read());
-            carts.into_iter().reduce(|all, cart| all | cart)
-        });
-        let program = program.version_of("size", |cart: &u8| u64::from(*cart).into());
-        nodes.push(program.join([nodes[0].status().address]).start().await.unwrap());
+        nodes.push(start(name, &[&nodes[0]]).await);
     }
     whole(&nodes).await;
     nodes
@@ -36,7 +41,15 @@ async fn beside_a_daemon(gate: &Arc<RwLock<()>>) -> Vec<Node> {
 async fn open(nodes: &[Node], declaration: Declaration) -> Vec<Carts> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table_with("carts", declaration.clone()).await.unwrap());
+        let carts = Definition::<Carts>::declared("carts", declaration.clone());
+        let with_function = match &*declaration.policy.to_string() {
+            _ if node.name() == "n1" => carts,
+            "resolve(union)" => carts.resolve("union", union),
+            "resolve(gated)" => carts.resolve("gated", gated),
+            "last_version(size)" => carts.version("size", |cart| u64::from(*cart).into()),
+            _ => carts,
+        };
+        tables.push(node.open(with_function).await.unwrap());
     }
     tables
 }
@@ -59,21 +72,21 @@ async fn all_have_siblings(nodes: &[Node], keys: usize) {
 async fn dependent_writes(carts: &Carts) -> [Result<Option<u8>, WriteError>; 6] {
     let swapped = carts.compare_and_set(&2, Some(&3), Some(&7)).await;
     let added = carts.transaction(|t| {
-        let held = t.get(&3)?;
-        t.insert(&3, &7).map(|()| held)
+        let held = t.read(carts).get(&3)?;
+        t.write(carts.insert(&3, &7)).map(|_| held)
     });
     [
-        swapped.map(|it| matches!(it, Compared::Set(_)).then_some(3)),
+        swapped.map(|it| it.then_some(3)),
         added.await,
         carts.update(&4, |held| Some(held? + 4)).await.map(|new| Some(new? - 4)),
         carts.take(&5).await,
-        carts.replace(&6, &7).await.map(|it| it.previous.unwrap()),
+        carts.replace(&6, &7).await,
         carts.touch(&7, Duration::from_secs(3_600)).await.map(|_| carts.get(&7).unwrap()),
     ]
 }
 
 async fn writes_need_the_function(policy: &str, older: u8, consistency: Consistency) {
-    let nodes = beside_a_daemon(&Arc::default()).await;
+    let nodes = beside_a_daemon().await;
     let tables = open(&nodes, Declaration { consistency, ..declared(policy) }).await;
     // No outcome is written while a member is down.
     let absent = start("n4", &[&nodes[0]]).await;
@@ -87,8 +100,6 @@ async fn writes_need_the_function(policy: &str, older: u8, consistency: Consiste
     assert_eq!(dependent_writes(&tables[1]).await, [const { Ok(Some(3)) }; 6]);
     tables[0].remove(&8).await.unwrap();
     all_have_siblings(&nodes, 2).await;
-    assert_eq!(tables[0].update_all(|_, _| None).await, Err(WriteError::Undecided));
-    assert_eq!(tables[0].len(), 2);
 }
 
 #[apply(simulated)]
@@ -103,7 +114,7 @@ async fn a_write_builds_on_the_decided_value_or_is_refused() {
 #[apply(simulated)]
 async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
     for consistency in [Consistency::Eventual, Consistency::Ordered] {
-        let nodes = beside_a_daemon(&Arc::default()).await;
+        let nodes = beside_a_daemon().await;
         let tables = open(&nodes, Declaration { consistency, ..declared("merge_only") }).await;
         conflict(&nodes, &tables, 9, 1).await;
         all_have_siblings(&nodes, 9).await;
@@ -118,10 +129,9 @@ async fn under_merge_only_no_write_builds_on_one_of_the_siblings() {
 #[tokio::test(flavor = "multi_thread")]
 #[expect(clippy::await_holding_lock, reason = "the lock holds up the resolver")]
 async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
-    let gate = Arc::default();
-    let nodes = beside_a_daemon(&gate).await;
-    let tables = open(&nodes, declared("resolve(union)")).await;
-    let closed = gate.write();
+    let nodes = beside_a_daemon().await;
+    let tables = open(&nodes, declared("resolve(gated)")).await;
+    let closed = GATE.write();
     conflict(&nodes, &tables, 1_000, 1).await;
     until("the resolver hangs", || !nodes[1].status().long_tasks.is_empty()).await;
     for key in [PANICS, HANGS] {

@@ -1,11 +1,12 @@
 //! Old and new versions of a program that share a table, by the steps in the docs of `Table`.
 
 use crate::common::cluster;
+use crate::verbs::dump;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fmt::Debug;
-use tombolo::{Node, WatchEvent, WriteError};
+use tombolo::{Node, Table, WatchEvent, WriteError};
 
 macro_rules! versions {
     ($($name:ident { $($fields:tt)* })+) => {
@@ -25,11 +26,11 @@ versions! {
 /// Lets each version write on a node of its own. Returns true if each can read all records.
 async fn can_share<Old, New>(nodes: &[Node]) -> bool
 where
-    Old: Serialize + DeserializeOwned + Default + Debug,
-    New: Serialize + DeserializeOwned + Default + Debug,
+    Old: Serialize + DeserializeOwned + Default + Debug + 'static,
+    New: Serialize + DeserializeOwned + Default + Debug + 'static,
 {
-    let old = nodes[0].table::<u32, Old>("users").await.unwrap();
-    let new = nodes[1].table::<u32, New>("users").await.unwrap();
+    let old = nodes[0].open::<Table<u32, Old>>("users").await.unwrap();
+    let new = nodes[1].open::<Table<u32, New>>("users").await.unwrap();
     old.insert(&1, &Old::default()).await.unwrap();
     new.insert(&2, &New::default()).await.unwrap();
     old.iter().all(|record| record.is_ok()) && new.iter().all(|record| record.is_ok())
@@ -49,8 +50,8 @@ async fn a_field_is_removed_or_renamed_in_two_steps_and_not_in_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_record_names_its_key_and_outlives_a_take() {
     let (nodes, _) = cluster(2).await;
-    let new = nodes[0].table::<String, Removed>("jobs").await.unwrap();
-    let old = nodes[1].table::<String, First>("jobs").await.unwrap();
+    let new = nodes[0].open::<Table<String, Removed>>("jobs").await.unwrap();
+    let old = nodes[1].open::<Table<String, First>>("jobs").await.unwrap();
     let mut watch = old.watch();
     assert_eq!(watch.next().await, Some(Ok(WatchEvent::Current)));
     new.insert("newer", &Removed { id: 7 }).await.unwrap();
@@ -60,8 +61,8 @@ async fn an_unreadable_record_names_its_key_and_outlives_a_take() {
     assert_eq!(error.key::<String>().as_deref(), Some("newer"));
     assert_eq!(error.value(), Some(json!({ "id": 7 })));
     assert!(error.to_string().contains(r#"the record "newer""#), "{error}");
-    assert_eq!(old.dump(), [("older".to_owned(), First::default())]);
-    assert_eq!(old.remote_dump("n1").await.unwrap(), old.dump());
+    assert_eq!(dump(old.iter()), [("older".to_owned(), First::default())]);
+    assert_eq!(old.remote_dump("n1").await.unwrap(), dump(old.iter()));
     assert_eq!(old.take("newer").await, Err(WriteError::Decode(error)));
     assert_eq!(new.take("newer").await, Ok(Some(Removed { id: 7 })));
 }

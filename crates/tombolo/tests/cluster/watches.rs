@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo::raw::{Filter, RawTable, Watch, cluster_time};
-use tombolo::{Cursor, Declaration, Kind, OwnerDown, ReadError, WatchEvent};
+use tombolo::{Cursor, Declaration, Definition, Kind, OwnerDown, ReadError, Table, WatchEvent};
 
 /// Builds a copy of a table from the events of a watch.
 struct Follower {
@@ -424,7 +424,8 @@ async fn a_watch_ends_with_its_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
     let node = start("n1", &[]).await;
-    let table = node.table::<u32, String>("t").await.unwrap();
+    let table = node.open::<Table<u32, String>>("t").await.unwrap();
+    let flags = node.open::<Table<u32, bool>>("t").await.unwrap();
     let mut watch = table.watch();
     let mut one = table.watch_key(&2).unwrap();
     for watch in [&mut watch, &mut one] {
@@ -434,7 +435,7 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
     let told = WatchEvent::Insert { key: 1, value: "a".to_owned(), expires: None };
     assert_eq!(watch.next().await.unwrap().unwrap(), told);
     let cursor = watch.cursor();
-    node.table::<u32, bool>("t").await.unwrap().insert(&1, &true).await.unwrap();
+    flags.insert(&1, &true).await.unwrap();
     table.insert(&2, &"b".to_owned()).await.unwrap();
     assert!(watch.next().await.unwrap().is_err());
     let told = WatchEvent::Insert { key: 2, value: "b".to_owned(), expires: None };
@@ -448,7 +449,8 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let node = start("n1", &[]).await;
     let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
     type Key = (String, u8, String);
-    let table = node.table_with::<Key, u8>("t", ordered.clone()).await.unwrap();
+    let table =
+        node.open::<Table<Key, u8>>(Definition::declared("t", ordered.clone())).await.unwrap();
     let key = |room: &str, seat, who: &str| (room.to_owned(), seat, who.to_owned());
     let in_hall = [key("hall", 0, "a"), key("hall", 7, ""), key("hall", 7, "b")];
     let others = [key("hal", 7, "a"), key("hall\0", 7, "a"), key("hall2", 7, "a")];
@@ -470,13 +472,14 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let event = watch.next().await.unwrap().unwrap();
     assert_eq!(event, WatchEvent::Delete { key: in_hall[2].clone(), value: 1, expires: None });
 
-    let texts = node.table_with::<String, u8>("texts", ordered).await.unwrap();
+    let texts =
+        node.open::<Table<String, u8>>(Definition::declared("texts", ordered)).await.unwrap();
     for text in ["a", "a/", "a/\0b", "a/b", "a0", "b"] {
         texts.insert(text, &1).await.unwrap();
     }
     assert_eq!(texts.prefix("a/").unwrap().count(), 3);
     assert_eq!(texts.prefix("").unwrap().count(), 6);
-    let unordered = node.table::<String, u8>("unordered").await.unwrap();
+    let unordered = node.open::<Table<String, u8>>("unordered").await.unwrap();
     assert!(matches!(unordered.prefix("a"), Err(ReadError::NotOrdered(_))));
 }
 

@@ -3,7 +3,7 @@ use crate::common::{
 };
 use std::time::{Duration, Instant};
 use tombolo::raw::cluster_time;
-use tombolo::{Ack, Declaration, Node, WriteError};
+use tombolo::{Ack, Declaration, Node, Table, WriteError};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_acknowledged_write_is_read_on_every_node() {
@@ -197,8 +197,9 @@ async fn large_records_cross_and_a_slow_peer_is_made_up_for_by_sync() {
 async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
     let a = start("a", &[]).await;
     let b = start("b", &[&a]).await;
-    let here = a.table::<String, (u32, bool)>("typed").await.unwrap();
-    let there = b.table::<String, (u32, bool)>("typed").await.unwrap();
+    let here = a.open::<Table<String, (u32, bool)>>("typed").await.unwrap();
+    let there = b.open::<Table<String, (u32, bool)>>("typed").await.unwrap();
+    let wrong = b.open::<Table<String, String>>("typed").await.unwrap();
     let keys: Vec<String> = (0..50).map(|n| format!("key {n}")).collect();
     let values: Vec<(u32, bool)> = (0..50).map(|n| (n, n % 2 == 0)).collect();
     here.insert_many(keys.iter().zip(&values)).await.unwrap();
@@ -206,7 +207,6 @@ async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
     assert_eq!(there.iter().collect::<Result<Vec<_>, _>>().unwrap().len(), 50);
     there.remove_many(&keys[..10]).await.unwrap();
     assert_eq!((here.len(), here.fingerprint()), (40, there.fingerprint()));
-    let wrong = b.table::<String, String>("typed").await.unwrap();
     let error = wrong.get(&keys[20]).unwrap_err();
     assert!(error.to_string().contains("typed"), "{error}");
 }
@@ -236,7 +236,7 @@ async fn readers_never_miss_a_key_that_is_overwritten() {
 #[tokio::test(flavor = "current_thread")]
 async fn a_writer_that_never_waits_lets_others_of_its_thread_run() {
     let node = builder("alone").on_current_runtime().start().await.unwrap();
-    let table = node.table::<u32, u32>("t").await.unwrap();
+    let table = node.open::<Table<u32, u32>>("t").await.unwrap();
     for ack in [Ack::All, Ack::Local] {
         let writer = table.clone();
         let writer = tokio::spawn(async move {

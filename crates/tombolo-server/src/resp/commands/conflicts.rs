@@ -1,6 +1,6 @@
 //! TOMBOLO CONFLICTS, SIBLINGS, RESOLVE and UNDO: inspection and resolution of conflicts.
 
-use tombolo::conflict::Choice;
+use tombolo::raw::Choice;
 use tombolo::status::{Conflict, KeyEvent, Undecided};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{Access, Category, Done, Group, Keys, READ, Scope, Spec};

@@ -1,38 +1,26 @@
 //! Typed resolvers, which are called only for keys in conflict.
 
 use super::{declared, later, siblings, split};
-use crate::common::{builder, equal, heal_all, until, whole};
+use crate::common::{builder, cluster, equal, heal_all, until, whole};
+use crate::verbs::dump;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
-use tombolo::{Declaration, Kind, Node, NodeBuilder, Record, Table};
+use std::sync::Mutex;
+use tombolo::{Bag, Declaration, Definition, Kind, Node, Table};
 use tombolo_world::{apply, simulated};
 
 /// Keys for which a resolver was called.
-type Asked = Arc<Mutex<BTreeSet<String>>>;
-
-fn highest(name: &str, asked: &Asked) -> NodeBuilder {
-    let asked = Arc::clone(asked);
-    builder(name).resolver_of("highest", move |key: &String, ages: Vec<u32>| {
-        asked.lock().unwrap().insert(key.clone());
-        ages.into_iter().max()
-    })
-}
-
-async fn three(asked: &Asked) -> Vec<Node> {
-    let mut nodes: Vec<Node> = Vec::new();
-    for name in ["n1", "n2", "n3"] {
-        let seed = nodes.first().map(|first| first.status().address);
-        nodes.push(highest(name, asked).join(seed).start().await.unwrap());
-    }
-    whole(&nodes).await;
-    nodes
-}
+static ASKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 async fn ages(nodes: &[Node], declaration: Declaration) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table_with("ages", declaration.clone()).await.unwrap());
+        let ages = Definition::<Table<String, u32>>::declared("ages", declaration.clone());
+        let ages = ages.resolve("highest", |key, ages| {
+            ASKED.lock().unwrap().insert(key.clone());
+            ages.into_iter().max()
+        });
+        tables.push(node.open(ages).await.unwrap());
     }
     tables
 }
@@ -42,14 +30,13 @@ fn named(ages: &[(&str, u32)]) -> Vec<(String, u32)> {
 }
 
 fn sorted(table: &Table<String, u32>) -> Vec<(String, u32)> {
-    let mut records = table.dump();
+    let mut records = dump(table.iter());
     records.sort();
     records
 }
 
 async fn the_highest_stays(declaration: Declaration) {
-    let asked = Asked::default();
-    let nodes = three(&asked).await;
+    let (nodes, _) = cluster(3).await;
     let ages = ages(&nodes, declaration).await;
     ages[0].insert_many(named(&[("seen", 1), ("gone", 1)])).await.unwrap();
     split(&nodes, 1).await;
@@ -67,7 +54,7 @@ async fn the_highest_stays(declaration: Declaration) {
         named(&[("alice", 33), ("bob", 10), ("kate", 3), ("michal", 40), ("same", 7), ("seen", 2)]);
     until("the highest stay", || ages.iter().all(|table| sorted(table) == stays)).await;
     until("all is settled", || nodes.iter().map(siblings).sum::<usize>() == 0).await;
-    let asked: Vec<String> = asked.lock().unwrap().iter().cloned().collect();
+    let asked: Vec<String> = ASKED.lock().unwrap().iter().cloned().collect();
     assert_eq!(asked, ["alice", "michal"], "only what differs");
     equal(&ages.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
 }
@@ -95,36 +82,27 @@ struct User {
     updated: u64,
 }
 
-impl Record for User {
-    type Key = String;
-
-    fn key(&self) -> String {
-        self.name.clone()
-    }
-}
-
 #[apply(simulated)]
 async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
-    let describe = |name: &str| {
-        builder(name).resolver_of("users", |name: &String, users: Vec<User>| {
+    const USERS: Definition<'_, Table<String, User>> =
+        Definition::new("users").resolve("users", |name, users: Vec<User>| {
             assert!(users.iter().all(|user| user.name == *name));
             users.into_iter().max_by_key(|user| user.updated)
-        })
-    };
-    let one = describe("n1").start().await.unwrap();
-    let two = describe("n2").join([one.status().address]).start().await.unwrap();
+        });
+    let one = builder("n1").start().await.unwrap();
+    let two = builder("n2").join([one.status().address]).start().await.unwrap();
     let nodes = [one, two];
     whole(&nodes).await;
     let mut users = Vec::new();
     for node in &nodes {
-        users.push(node.records_with::<User>("users", declared("resolve(users)")).await.unwrap());
+        users.push(node.open(USERS).await.unwrap());
     }
     split(&nodes, 1).await;
     let user = |age, updated| User { name: "alice".to_owned(), age, updated };
     // The value that is written last has the older update time.
-    users[1].insert(&user(25, 900)).await.unwrap();
+    users[1].insert("alice", &user(25, 900)).await.unwrap();
     later().await;
-    users[0].insert(&user(30, 100)).await.unwrap();
+    users[0].insert("alice", &user(30, 100)).await.unwrap();
     heal_all(&nodes);
     whole(&nodes).await;
     until("the later update stays", || {
@@ -138,7 +116,11 @@ async fn records_that_carry_their_keys_are_decided_by_what_stands_in_them() {
 async fn a_bag_with_a_resolver_is_refused() {
     let node = crate::common::start("n1", &[]).await;
     let bag = Declaration { kind: Kind::Bag, ..declared("resolve(highest)") };
-    let refused = node.bag_with::<String, u32>("bag", bag).await.unwrap_err().to_string();
+    let refused = node
+        .open::<Bag<String, u32>>(Definition::declared("bag", bag))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("no resolver is called"), "{refused}");
     assert!(node.raw_table("bag").is_none());
 }

@@ -3,6 +3,7 @@
 use super::freezing::{Freezer, freezable};
 use super::{assert_read, siblings, write};
 use crate::common::{PATIENCE, builder, cluster, equal, start, tables, until, whole};
+use crate::verbs::Verbs;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tombolo::raw::RawTable;
@@ -14,7 +15,7 @@ type Ages = Table<String, u32>;
 async fn ages(nodes: &[Node]) -> Vec<Ages> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table::<String, u32>("ages").await.unwrap());
+        tables.push(node.open::<Table<String, u32>>("ages").await.unwrap());
     }
     tables
 }
@@ -41,13 +42,13 @@ async fn insert_new_refuses_an_existing_key_on_every_node() {
     assert!(ages[1].insert_new("alice", &32).await.unwrap());
     for (at, age) in [(1, 32), (0, 32), (1, 33), (0, 33)] {
         assert!(!ages[at].insert_new("alice", &age).await.unwrap());
-        let there = ages[at].insert_new_or_lookup("alice", &age).await.unwrap();
-        assert_eq!(there, Some(32), "at node {}", at + 1);
+        let there = ages[at].get_or_insert_with("alice", move || age).await.unwrap();
+        assert_eq!(there, 32, "at node {}", at + 1);
     }
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(32)));
     // A key that was deleted or has expired counts as new.
     ages[0].remove("alice").await.unwrap();
-    assert_eq!(ages[1].insert_new_or_lookup("alice", &40).await.unwrap(), None);
+    assert_eq!(ages[1].get_or_insert_with("alice", move || 40).await.unwrap(), 40);
     ages[1].insert("alice", &41).ttl(Duration::from_millis(1)).await.unwrap();
     until("it has expired", || ages.iter().all(|ages| of_alice(ages).is_none())).await;
     assert!(ages[0].insert_new("alice", &42).await.unwrap());
@@ -61,13 +62,13 @@ async fn of_two_that_insert_at_the_same_moment_one_is_told_of_the_other() {
     for round in 0..50u32 {
         let key = round.to_string();
         let (one, other) = tokio::join!(
-            ages[0].insert_new_or_lookup(&key, &1),
-            ages[1].insert_new_or_lookup(&key, &2),
+            ages[0].get_or_insert_with(&key, move || 1),
+            ages[1].get_or_insert_with(&key, move || 2),
         );
         let one = one.unwrap();
         let other = other.unwrap();
-        assert!([(None, Some(1)), (Some(2), None)].contains(&(one, other)), "{one:?} {other:?}");
-        let stays = Some(one.unwrap_or(1));
+        assert!([(1, 1), (2, 2)].contains(&(one, other)), "{one:?} {other:?}");
+        let stays = Some(one);
         assert!(ages.iter().all(|ages| ages.get(&key).unwrap() == stays));
     }
 }
@@ -87,10 +88,9 @@ async fn atomic_inserts_overwrite_each_other_in_one_order_on_all_nodes() {
             ages[1].insert_atomic("alice", &b),
             ages[2].insert_atomic("alice", &c),
         );
-        let written = [one, two, three].map(|acked| acked.unwrap().receipt.unwrap());
+        assert_eq!([one, two, three], [a, b, c].map(|it| Ok(Some(it))));
         // The leader writes all three, one after the other.
-        let last = (0..3).max_by_key(|at| written[*at].sequence()).unwrap();
-        let stays = Some((last as u32 + 1) * 100 + round);
+        let stays = of_alice(&ages[0]).filter(|last| [a, b, c].contains(last));
         assert!(ages.iter().all(|ages| of_alice(ages) == stays), "{stays:?}");
     }
     assert_eq!(nodes.iter().map(siblings).sum::<usize>(), 0);

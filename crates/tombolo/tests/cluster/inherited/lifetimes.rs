@@ -2,15 +2,20 @@
 
 use super::split;
 use crate::common::{PATIENCE, cluster, equal, heal_all, start, until, whole};
+use crate::verbs::dump;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo::{Declaration, Node, Table};
+use tombolo::{Bag, Declaration, Definition, Node, Table};
 use tombolo_world::{apply, simulated};
 
 async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u32>> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table_with("codes", declaration.clone()).await.unwrap());
+        tables.push(
+            node.open::<Table<_, _>>(Definition::declared("codes", declaration.clone()))
+                .await
+                .unwrap(),
+        );
     }
     tables
 }
@@ -67,7 +72,7 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     let mut nodes = vec![start("n1", &[]).await, start("n2", &[]).await];
     let mut tables = Vec::new();
     for node in &nodes {
-        tables.push(node.table::<u32, String>("large").await.unwrap());
+        tables.push(node.open::<Table<u32, String>>("large").await.unwrap());
     }
     for (table, from) in tables.iter().zip([0u32, 20_000]) {
         // A third of the keys is in both tables.
@@ -81,13 +86,13 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
     tables[0].insert(&7, &"new".to_owned()).await.unwrap();
     tables[1].remove(&49_999).await.unwrap();
     whole(&nodes).await;
-    tables.push(nodes[2].table::<u32, String>("large").await.unwrap());
+    tables.push(nodes[2].open::<Table<u32, String>>("large").await.unwrap());
     equal(&tables.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
     let sorted = |mut dump: Vec<(u32, String)>| {
         dump.sort();
         dump
     };
-    let dump = sorted(tables[2].dump());
+    let dump = sorted(dump(tables[2].iter()));
     assert_eq!(dump.len(), 49_999);
     assert_eq!(dump[7], (7, "new".to_owned()));
     for table in &tables {
@@ -103,10 +108,10 @@ async fn large_tables_merge_and_all_their_dumps_are_equal() {
 #[apply(simulated)]
 async fn objects_of_a_bag_are_there_once_and_deleted_one_by_one_or_together() {
     let (nodes, _) = cluster(2).await;
-    let here = nodes[0].bag::<u32, u32>("bag").await.unwrap();
-    let there = nodes[1].bag::<u32, u32>("bag").await.unwrap();
+    let here = nodes[0].open::<Bag<u32, u32>>("bag").await.unwrap();
+    let there = nodes[1].open::<Bag<u32, u32>>("bag").await.unwrap();
     let sorted = || {
-        let mut dumps = [here.dump(), there.dump()];
+        let mut dumps = [dump(here.iter()), dump(there.iter())];
         dumps.iter_mut().for_each(|dump| dump.sort_unstable());
         assert_eq!(dumps[0], dumps[1]);
         dumps[0].clone()
@@ -124,8 +129,10 @@ async fn objects_of_a_bag_are_there_once_and_deleted_one_by_one_or_together() {
     there.remove(&1).await.unwrap();
     assert_eq!(sorted(), [(2, 3)]);
     // In a set, an object is deleted only if it is the value of the key.
-    let set = nodes[0].table::<u32, u32>("set").await.unwrap();
+    let set = nodes[0].open::<Table<u32, u32>>("set").await.unwrap();
     set.insert_many([(1, 1), (2, 2)]).await.unwrap();
-    set.remove_objects([(1, 1), (2, 1)]).await.unwrap();
-    assert_eq!(set.dump(), [(2, 2)]);
+    for key in [1, 2] {
+        set.update(&key, |held| held.filter(|it| *it != 1)).await.unwrap();
+    }
+    assert_eq!(dump(set.iter()), [(2, 2)]);
 }

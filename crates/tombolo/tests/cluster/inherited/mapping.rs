@@ -2,8 +2,10 @@
 
 use super::{later, split};
 use crate::common::{cluster, equal, heal_all, start, until, whole};
+use crate::verbs::Verbs;
+use crate::verbs::dump;
 use std::collections::BTreeMap;
-use tombolo::{Declaration, Kind, Node, Table};
+use tombolo::{Declaration, Definition, Kind, Node, Table};
 use tombolo_world::{apply, simulated};
 
 type Key = (Option<String>, Vec<u8>, bool);
@@ -25,7 +27,11 @@ async fn maps(nodes: &[Node], kind: Kind) -> Vec<Table<Key, u64>> {
     let declaration = Declaration { kind, ..Declaration::default() };
     let mut maps = Vec::new();
     for node in nodes {
-        maps.push(node.table_with::<Key, u64>("map", declaration.clone()).await.unwrap());
+        maps.push(
+            node.open::<Table<Key, u64>>(Definition::declared("map", declaration.clone()))
+                .await
+                .unwrap(),
+        );
     }
     maps
 }
@@ -37,16 +43,17 @@ fn all(map: &Table<Key, u64>) -> BTreeMap<Key, u64> {
 async fn put_get_update_and_take(kind: Kind) {
     let (nodes, _) = cluster(2).await;
     let [here, there] = maps(&nodes, kind).await.try_into().ok().unwrap();
-    assert_eq!((here.get(&keys()[0]).unwrap(), here.dump()), (None, vec![]));
+    assert_eq!((here.get(&keys()[0]).unwrap(), dump(here.iter())), (None, vec![]));
     let mut model = BTreeMap::new();
     for (number, key) in (0u64..).zip(keys()) {
         let (one, other) = if number % 2 == 0 { (&here, &there) } else { (&there, &here) };
-        assert_eq!(one.replace(&key, &number).await.unwrap().previous, Ok(None));
+        assert_eq!(one.replace(&key, &number).await, Ok(None));
         assert_eq!(other.get(&key).unwrap(), Some(number));
-        assert_eq!(other.replace(&key, &(number + 1)).await.unwrap().previous, Ok(Some(number)));
+        assert_eq!(other.replace(&key, &(number + 1)).await, Ok(Some(number)));
         model.insert(key.clone(), number + 1);
         assert_eq!(all(one), model);
-        let found: Result<Vec<_>, _> = one.filter(|other, _| *other == key).collect();
+        let found: Result<Vec<_>, _> =
+            one.iter().filter(|it| it.as_ref().unwrap().0 == key).collect();
         assert_eq!(found.unwrap(), [(key.clone(), number + 1)]);
 
         let updated = one.update(&key, |held| held.map(|held| held * 2)).await.unwrap();
@@ -87,7 +94,7 @@ async fn a_whole_map_is_left_changed_or_emptied_by_one_function() {
     assert_eq!(there.fingerprint(), before, "what stays the same is not written");
     let changed = there.update_all(|key, held| Some(if key.2 { held + 1_000 } else { held }));
     assert_eq!(changed.await.unwrap(), many / 2);
-    assert_eq!(here.filter(|_, held| *held >= 1_000).count(), many / 2);
+    assert_eq!(here.iter().flatten().filter(|it| it.1 >= 1_000).count(), many / 2);
     let deleted = here.update_all(|key, held| key.2.then_some(held)).await.unwrap();
     assert_eq!((deleted, there.len()), (many / 2, many / 2));
     assert!(there.keys().all(|key| key.unwrap().2));
@@ -136,7 +143,7 @@ async fn a_map_made_before_the_others_started_is_theirs_and_outlives_a_restart()
     assert!(all_maps.iter().all(|map| map.get(&key).unwrap().is_none()));
     drop(all_maps.remove(2));
     nodes.remove(2).leave().await;
-    assert_eq!(all_maps[2].replace(&key, &2).await.unwrap().previous, Ok(None));
+    assert_eq!(all_maps[2].replace(&key, &2).await, Ok(None));
     nodes.push(start("n3", &[&nodes[1]]).await);
     whole(&nodes).await;
     let all_maps = maps(&nodes, Kind::Set).await;
@@ -148,7 +155,7 @@ async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
     let (nodes, _) = cluster(3).await;
     let mut tables = Vec::new();
     for node in &nodes {
-        tables.push(node.table::<String, u32>("own").await.unwrap());
+        tables.push(node.open::<Table<String, u32>>("own").await.unwrap());
     }
     for (node, table) in nodes.iter().zip(&tables) {
         table.replace(node.name(), &0).await.unwrap();
@@ -156,15 +163,15 @@ async fn a_value_written_before_a_split_gives_way_to_each_islands_own() {
     split(&nodes, 1).await;
     later().await;
     for (node, table) in nodes.iter().zip(&tables) {
-        assert_eq!(table.replace(node.name(), &1).await.unwrap().previous, Ok(Some(0)));
+        assert_eq!(table.replace(node.name(), &1).await, Ok(Some(0)));
     }
-    let of_others = tables[0].filter(|_, value| *value == 0).count();
+    let of_others = tables[0].iter().flatten().filter(|it| it.1 == 0).count();
     assert_eq!(of_others, 2, "the islands do not hear of each other");
     heal_all(&nodes);
     whole(&nodes).await;
     equal(&tables.iter().map(|table| table.raw().clone()).collect::<Vec<_>>()).await;
     until("everybody reads the new ones", || {
-        tables.iter().all(|table| table.values().all(|value| value.unwrap() == 1))
+        tables.iter().all(|table| table.iter().all(|it| it.unwrap().1 == 1))
     })
     .await;
     assert!(nodes.iter().all(|node| node.status().tables.iter().all(|table| table.siblings == 0)));

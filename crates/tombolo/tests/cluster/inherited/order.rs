@@ -62,7 +62,7 @@ async fn a_peer_that_was_cut_off_gets_the_outcome_of_all_that_it_missed() {
     let (nodes, shared) = cluster(3).await;
     let mut bulk: Vec<Table<u32, String>> = Vec::new();
     for node in &nodes {
-        bulk.push(node.table("bulk").await.unwrap());
+        bulk.push(node.open::<Table<_, _>>("bulk").await.unwrap());
     }
     let keys: Vec<u32> = (0..1_000).collect();
     let values: Vec<String> = keys.iter().map(|key| format!("value {key}")).collect();

@@ -2,6 +2,7 @@
 
 use super::freezing::freezable;
 use crate::common::{PATIENCE, cluster, start, until, whole};
+use crate::verbs::dump;
 use std::time::Duration;
 use tombolo::{Ack, Acked, Bag, Node, Table, WriteError};
 use tombolo_world::{apply, simulated};
@@ -11,7 +12,7 @@ type Squares = Table<u32, u32>;
 async fn squares(nodes: &[Node]) -> Vec<Squares> {
     let mut tables = Vec::new();
     for node in nodes {
-        tables.push(node.table::<u32, u32>("squares").await.unwrap());
+        tables.push(node.open::<Table<u32, u32>>("squares").await.unwrap());
     }
     tables
 }
@@ -23,7 +24,7 @@ fn sorted(table: &Squares) -> Vec<u32> {
 }
 
 fn objects(bag: &Bag<u32, u32>) -> Vec<(u32, u32)> {
-    let mut objects = bag.dump();
+    let mut objects = dump(bag.iter());
     objects.sort_unstable();
     objects
 }
@@ -45,7 +46,7 @@ async fn requests_of_every_kind_are_in_flight_together_and_all_are_answered() {
     let squares = squares(&nodes).await;
     let mut bags = Vec::new();
     for node in &nodes {
-        bags.push(node.bag::<u32, u32>("bag").await.unwrap());
+        bags.push(node.open::<Bag<u32, u32>>("bag").await.unwrap());
     }
     let mut requests: Vec<tokio::task::JoinHandle<Result<Acked, WriteError>>> = Vec::new();
     for at in 0..3u32 {
@@ -102,7 +103,7 @@ async fn inserts_and_deletes_queued_during_a_pause_are_applied_in_order() {
 async fn a_request_to_a_paused_table_is_over_in_its_time_and_another_is_answered() {
     let (nodes, _) = cluster(2).await;
     let one = squares(&nodes).await.remove(0);
-    let other = nodes[0].table::<u32, u32>("other").await.unwrap();
+    let other = nodes[0].open::<Table<u32, u32>>("other").await.unwrap();
     let guard = one.pause();
     let begun = std::time::Instant::now();
     let (late, done) = tokio::join!(
@@ -136,7 +137,7 @@ async fn a_response_that_is_late_leaves_its_write_and_another_dropped_one_too() 
     assert!(dropped.is_err());
     assert_eq!(sorted(&squares[0]), [1, 2], "both were made");
     frozen.thaw();
-    squares[0].wait(late.receipt.unwrap(), Ack::All, PATIENCE).await.unwrap();
+    squares[0].acknowledged(late.receipt.unwrap()).ack(Ack::All).timeout(PATIENCE).await.unwrap();
     until("n2 has both", || sorted(&squares[1]) == [1, 2]).await;
 }
 

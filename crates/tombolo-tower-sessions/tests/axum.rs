@@ -1,0 +1,68 @@
+//! The store behind an axum service on each of three nodes.
+
+use axum::{Router, routing::get};
+use std::net::SocketAddr;
+use std::time::SystemTime;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tombolo::{Node, testing::Cluster};
+use tombolo_tower_sessions::Store;
+use tower_sessions::session::{Id, Record};
+use tower_sessions::{Session, SessionManagerLayer, SessionStore};
+
+async fn count(session: Session) -> String {
+    let visits = session.get::<u32>("visits").await.unwrap().unwrap_or(0) + 1;
+    session.insert("visits", visits).await.unwrap();
+    format!("visit {visits}")
+}
+
+async fn serve(node: &Node) -> SocketAddr {
+    let service = Router::new()
+        .route("/", get(count))
+        .route("/logout", get(async |session: Session| session.flush().await.unwrap()))
+        .layer(SessionManagerLayer::new(Store::open(node, "sessions").await.unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, service).into_future());
+    address
+}
+
+async fn ask(address: SocketAddr, path: &str, cookie: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let request = format!("GET {path} HTTP/1.0\r\ncookie: {cookie}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test]
+async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
+    let mut cluster = Cluster::start(3).await;
+    let [a, b, c] = [serve(&cluster[0]).await, serve(&cluster[1]).await, serve(&cluster[2]).await];
+    let first = ask(a, "/", "").await;
+    let cookie = first.split("set-cookie: ").nth(1).unwrap().split(';').next().unwrap();
+    cluster.crash(0).await;
+    assert!(ask(b, "/", cookie).await.ends_with("visit 2"));
+    cluster.split(&[1]).await;
+    assert!(ask(c, "/", cookie).await.ends_with("visit 3"));
+    ask(b, "/logout", cookie).await;
+    cluster.heal().await;
+    assert!(ask(c, "/", cookie).await.ends_with("visit 1"));
+}
+
+#[tokio::test]
+async fn a_new_session_takes_no_id_that_is_in_use_and_an_expired_one_is_gone() {
+    let cluster = Cluster::start(1).await;
+    let store = Store::open(&cluster[0], "sessions").await.unwrap();
+    let later = SystemTime::now() + std::time::Duration::from_secs(3_600);
+    let mut one = Record { id: Id::default(), data: [].into(), expiry_date: later.into() };
+    store.create(&mut one).await.unwrap();
+    let mut other = one.clone();
+    store.create(&mut other).await.unwrap();
+    assert_ne!(one.id, other.id);
+    one.expiry_date = SystemTime::UNIX_EPOCH.into();
+    store.save(&one).await.unwrap();
+    assert_eq!(store.load(&one.id).await.unwrap(), None);
+    assert_eq!(store.load(&other.id).await.unwrap(), Some(other));
+}

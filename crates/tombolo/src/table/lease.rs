@@ -1,0 +1,148 @@
+//! Leases of Rust programs (rule 20).
+
+use crate::model::debug_as;
+use crate::model::error::WriteError;
+use crate::model::receipt::Ack;
+use crate::table::RawTable;
+use crate::table::term::Term;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_core::LeaseId;
+use tombolo_data::{Transaction, TransactionError};
+
+/// The user to whom the leases of programs belong.
+pub(crate) const USER: u64 = 0;
+
+/// An owner of records, which vanish on all nodes when it ends; from
+/// [`Table::lease`](crate::Table::lease).
+///
+/// The lease renews itself after each third of its term, by one write, however many records it has.
+/// Dropping it revokes it in the background. If its process dies, it ends with the term. In a
+/// split the far side hides its records after the term, and shows them again after the heal.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
+/// # use std::time::Duration;
+/// use tombolo::{Bag, Definition, OwnerDown, Policy};
+///
+/// const ROOMS: Definition<Bag<String, String>> =
+///     Definition::new("rooms").policy(Policy::Newest).owner_down(OwnerDown::Hide);
+///
+/// let rooms = node.open(ROOMS).await?;
+/// let connection = rooms.lease(Duration::from_secs(10)).await?;
+/// rooms.insert("lobby", "ada").lease(&connection).await?;
+/// assert_eq!(rooms.get_all("lobby")?, ["ada"]);
+/// connection.revoke().await?;
+/// assert!(!rooms.contains("lobby"));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "the lease is revoked when it is dropped"]
+pub struct Lease {
+    holder: Holder,
+    term: Term,
+    is_revoked: bool,
+}
+
+debug_as!(Lease, lease, id: lease.id().to_string(), is_held: lease.is_held());
+
+#[derive(Clone)]
+struct Holder {
+    table: RawTable,
+    ack: Ack,
+    timeout: Duration,
+    id: LeaseId,
+}
+
+impl Holder {
+    /// Renews or revokes the lease. Returns false if it has ended.
+    async fn write(
+        self,
+        write: fn(&mut Transaction<'_>, LeaseId) -> Result<bool, TransactionError>,
+    ) -> Result<bool, WriteError> {
+        let Holder { table, ack, timeout, id } = self;
+        let run = |at: &mut Transaction<'_>| match write(at, id) {
+            Err(TransactionError::NoLease | TransactionError::NoLeases) => Ok(false),
+            written => written.map_err(WriteError::from),
+        };
+        Ok(table.write_with(table.part(&[]), ack, timeout, run).await?.1)
+    }
+
+    async fn revoke(self) -> Result<bool, WriteError> {
+        self.write(|at, id| at.revoke_lease(USER, id)).await
+    }
+}
+
+impl Lease {
+    /// A lease whose caller has gone has no records, and ends with its term.
+    pub(crate) async fn take(
+        table: RawTable,
+        length: Duration,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Lease, WriteError> {
+        if table.fragments.is_some() {
+            return Err(WriteError::Fragments);
+        }
+        let length = Term::allowed(length);
+        let asked = Instant::now();
+        let grant = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.grant_lease(USER, length)?);
+        let (_, id) = table.write_with(table.part(&[]), ack, timeout, grant).await?;
+        let holder = Holder { table, ack, timeout, id };
+        // A slow node must not delay a renewal.
+        let renewer = Holder { ack: Ack::Local, ..holder.clone() };
+        let renew = move || renewer.clone().write(|at, id| at.renew_lease(USER, id).map(|_| true));
+        Ok(Lease {
+            term: Term::keep(&holder.table, asked, length, renew),
+            holder,
+            is_revoked: false,
+        })
+    }
+
+    pub(crate) fn id(&self) -> LeaseId {
+        self.holder.id
+    }
+
+    /// Returns true unless the term has run out by this machine's clock, or a renewal has found
+    /// that the lease has ended.
+    pub fn is_held(&self) -> bool {
+        self.term.lasts()
+    }
+
+    /// Waits until the lease is not held any more, as after a pause of the process. Take a new one
+    /// then, and write the records again.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn lost(&self) {
+        self.term.ended().await;
+    }
+
+    /// Ends the lease, and its records with it. Returns false if it was gone before.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`]. The lease then ends with its term at the latest.
+    ///
+    /// # Cancel safety
+    ///
+    /// The lease is also revoked if the call is dropped.
+    pub async fn revoke(mut self) -> Result<bool, WriteError> {
+        self.term.stop_renewing();
+        let revoked = self.holder.clone().revoke().await;
+        self.is_revoked = true;
+        revoked
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if !self.is_revoked {
+            // If that fails, the term ends by itself.
+            self.holder.table.engine().runtime().spawn(self.holder.clone().revoke());
+        }
+    }
+}

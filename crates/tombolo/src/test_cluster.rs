@@ -1,0 +1,196 @@
+//! A cluster in one process, for the tests of programs.
+
+use crate::{Node, NodeBuilder, StopReason};
+use std::fmt;
+use std::net::SocketAddr;
+use std::ops::Index;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_platform::timer::sleep;
+use tombolo_status::{MemberState, Status};
+
+/// Time after which a wait of the cluster fails the test.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
+
+/// Real nodes on the loopback interface, which a test can split, heal, crash and restart.
+/// `cluster[0]` is the node `n0`. Its methods panic where a test should fail.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use tombolo::{Table, testing::Cluster};
+///
+/// let mut cluster = Cluster::start(3).await;
+/// let left: Table<String, u32> = cluster[0].open("scores").await?;
+/// let right: Table<String, u32> = cluster[2].open("scores").await?;
+///
+/// cluster.split(&[0]).await;
+/// left.insert("ada", &1).await?;
+/// right.insert("grace", &2).await?;
+/// assert_eq!(left.get("grace")?, None);
+///
+/// cluster.heal().await;
+/// assert_eq!((left.len(), right.len()), (2, 2));
+/// # Ok(())
+/// # }
+/// ```
+pub struct Cluster {
+    /// `None` for a node that has crashed.
+    nodes: Vec<Option<Node>>,
+    /// For each node, the number of its side of the split.
+    sides: Vec<usize>,
+    configure: Configure,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.nodes).finish()
+    }
+}
+
+impl Index<usize> for Cluster {
+    type Output = Node;
+
+    fn index(&self, index: usize) -> &Node {
+        self.nodes[index].as_ref().unwrap_or_else(|| panic!("n{index} has crashed"))
+    }
+}
+
+impl Cluster {
+    /// Starts `count` nodes, and waits until they are one cluster.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call stops the nodes.
+    pub async fn start(count: usize) -> Cluster {
+        Cluster::start_with(count, |_, builder| builder).await
+    }
+
+    /// Does the same as [`Cluster::start`]. `configure` gets the index and the settings of each
+    /// node that starts or restarts, and can add a data directory or hooks.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call stops the nodes.
+    pub async fn start_with(
+        count: usize,
+        configure: impl Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync + 'static,
+    ) -> Cluster {
+        let mut cluster =
+            Cluster { nodes: Vec::new(), sides: Vec::new(), configure: Box::new(configure) };
+        for index in 0..count {
+            let node = cluster.launch(index).await;
+            cluster.nodes.push(Some(node));
+            cluster.sides.push(0);
+        }
+        cluster.settle().await;
+        cluster
+    }
+
+    /// Cuts the nodes with these indexes off from all others, and [settles](Cluster::settle).
+    /// A further call splits the sides again.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call has made its cuts.
+    pub async fn split(&mut self, side: &[usize]) {
+        let unused = self.sides.iter().max().map_or(0, |last| last + 1);
+        for index in side {
+            self.sides[*index] += unused;
+        }
+        for (index, node) in self.running() {
+            let far = self.running().filter(|(other, _)| self.sides[*other] != self.sides[index]);
+            far.for_each(|(_, other)| node.engine().cut(other.name()));
+        }
+        self.settle().await;
+    }
+
+    /// Ends all splits, and [settles](Cluster::settle).
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call has ended the splits.
+    pub async fn heal(&mut self) {
+        self.sides.fill(0);
+        self.running().for_each(|(_, node)| node.admin().heal());
+        self.settle().await;
+    }
+
+    /// Stops a node at once, without a goodbye or a last snapshot, and [settles](Cluster::settle).
+    /// Writes through its tables fail from then on.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call has stopped the node.
+    pub async fn crash(&mut self, index: usize) {
+        self[index].engine().stop(StopReason::Left);
+        self.nodes[index] = None;
+        self.settle().await;
+    }
+
+    /// Starts a new process in place of a crashed node, and [heals](Cluster::heal). Open its tables
+    /// again. With a data directory, drop the old ones before.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may leave the node crashed.
+    pub async fn restart(&mut self, index: usize) {
+        assert!(self.nodes[index].is_none(), "n{index} has not crashed");
+        self.nodes[index] = Some(self.launch(index).await);
+        self.heal().await;
+    }
+
+    /// Waits until each node counts exactly those of its side as up, and has the same tables and
+    /// records as they. Panics after a minute, as while a table is held or is written all the time.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn settle(&self) {
+        let begun = Instant::now();
+        while let Some(why) = self.unsettled() {
+            assert!(begun.elapsed() < PATIENCE, "the cluster has not settled: {why}");
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    fn unsettled(&self) -> Option<String> {
+        let all: Vec<(usize, Status)> = self.running().map(|(at, it)| (at, it.status())).collect();
+        for (index, status) in &all {
+            let side = || all.iter().filter(|(other, _)| self.sides[*other] == self.sides[*index]);
+            let up = status.members.iter().filter(|member| member.state == MemberState::Up);
+            let count = side().count();
+            if up.count() != count || status.links.len() + 1 != count {
+                return Some(format!("n{index} does not see exactly {count} nodes"));
+            }
+            if !self[*index].has_joined() {
+                return Some(format!("n{index} has not joined"));
+            }
+            for table in self[*index].raw_tables() {
+                let is_equal = |(other, _): &(usize, Status)| {
+                    let theirs = self[*other].raw_table(table.name());
+                    theirs.is_some_and(|it| it.fingerprint() == table.fingerprint())
+                };
+                if !side().all(is_equal) {
+                    return Some(format!("table {:?} of n{index} differs", table.name()));
+                }
+            }
+        }
+        None
+    }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
+        self.nodes.iter().enumerate().filter_map(|(index, node)| Some((index, node.as_ref()?)))
+    }
+
+    async fn launch(&self, index: usize) -> Node {
+        let builder = Node::builder()
+            .name(&format!("n{index}"))
+            .listen(SocketAddr::from(([127, 0, 0, 1], 0)))
+            .join(self.running().map(|(_, node)| node.status().address));
+        let started = (self.configure)(index, builder).start().await;
+        started.unwrap_or_else(|error| panic!("n{index} cannot start: {error}"))
+    }
+}
