@@ -4,8 +4,9 @@ use std::{thread, time::Duration};
 
 use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, strict_trio, trio, until};
+use crate::support::{Client, Server, server, strict_trio, trio, until};
 
 fn in_both_kinds(test: impl Fn(&[Server; 3])) {
     let dir = tempfile::tempdir().unwrap();
@@ -130,6 +131,27 @@ fn each_expiry_is_told_once_and_before_the_next_write_of_its_key() {
             }
         });
     });
+}
+
+#[apply(simulated)]
+fn every_hash_that_is_written_just_after_its_last_field_has_expired_is_deleted_first() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events Eg", "+OK|");
+    let mut subscriber = server.connect();
+    subscriber.call("subscribe __keyevent@0__:del");
+    // Most of the writes come before the node has told of the expiry.
+    for round in 0..10 {
+        let keys = ["a", "b", "c"].map(|key| format!("{key}{round}"));
+        for key in &keys {
+            client.ask(&format!("hsetex {key} px 200 fields 1 f v"), ":1|");
+        }
+        until("they have expired", || client.call(&format!("exists {}", keys[2])) == 0);
+        client.ask(&format!("mset {} 1", keys.join(" 1 ")), "+OK|");
+        client.call("publish __keyevent@0__:del end");
+        for expected in keys.iter().map(String::as_str).chain(["end"]) {
+            assert_eq!(subscriber.reply()[2], expected);
+        }
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The table reports only changes of single records. Clients expect one `del` or `expired` event
 //! for the whole key.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use tombolo::raw::RawTable;
@@ -20,8 +20,8 @@ pub(super) struct Endings {
     expired: HashMap<Arc<[u8]>, bool>,
     /// Key of the collection from which the latest events deleted records.
     shrunk: Option<Arc<[u8]>>,
-    /// The last such key that still had members, which a later write may have given it.
-    refilled: Option<Arc<[u8]>>,
+    /// Such keys that still had members, which a write that is not read yet may have given them.
+    refilled: HashSet<Arc<[u8]>>,
 }
 
 impl Endings {
@@ -84,6 +84,7 @@ impl Endings {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [Name] {
+        self.refilled.remove(key);
         let was_reported = self.expired.remove(key) == Some(true);
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
@@ -117,9 +118,10 @@ impl Endings {
             at.exists(&key)
         });
         if exists {
-            self.refilled = Some(key);
+            self.refilled.insert(key);
             return None;
         }
+        self.refilled.remove(&key);
         // A hash whose fields have all expired does not expire once more.
         if table.look(|at| at.has_remains(&key)) {
             self.expired.insert(Arc::clone(&key), true);
@@ -129,6 +131,11 @@ impl Endings {
 
     /// Returns true if this announcement shows that its key was emptied before.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
-        self.refilled.take_if(|key| **key == *it.key).is_some() && it.name == "new"
+        self.refilled.remove(it.key) && it.name == "new"
+    }
+
+    /// Notes that all changes so far were read.
+    pub(super) fn caught_up(&mut self) {
+        self.refilled = HashSet::new();
     }
 }

@@ -346,6 +346,7 @@ impl Followed {
         if read == TURN {
             task.wake_by_ref();
         } else {
+            endings.caught_up();
             self.tell_emptied(notifier, endings, None);
         }
         if !turn.written.is_empty() {
