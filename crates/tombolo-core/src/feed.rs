@@ -89,8 +89,9 @@ struct Open {
     /// Start of the next step of the scan for those owners' records; `None` when the scan is
     /// complete.
     next: Option<Cursor>,
-    /// Keys that the scan found and whose change is still to be published.
-    due: Vec<Box<[u8]>>,
+    /// Keys that the scan found and whose change is still to be published, each with the kind of
+    /// that change if it shows a value.
+    due: Vec<(Box<[u8]>, ChangeKind)>,
     /// `None` until a watcher asks for expiries on time.
     expiries: Option<Expiries>,
 }
@@ -251,9 +252,9 @@ impl Feed {
         }
         let mut published = 0;
         while published < most
-            && let Some(key) = self.open.as_mut().and_then(|open| open.due.pop())
+            && let Some((key, shows)) = self.open.as_mut().and_then(|open| open.due.pop())
         {
-            let change = standing(&key, ChangeKind::Shown, ChangeKind::Hidden, replica);
+            let change = standing(&key, shows, ChangeKind::Hidden, replica);
             published += change.as_ref().map_or(OVERHEAD, size);
             self.publish(change);
         }
@@ -283,11 +284,20 @@ impl Open {
         let Open { turned, due, .. } = self;
         self.next = replica.store().walk(from, &mut |key, entry| {
             // The entries of one key are visited one after the other.
-            let is_new = due.last().is_none_or(|last| **last != *key);
+            let is_new = due.last().is_none_or(|(last, _)| **last != *key);
             if is_new && entry.value.is_some() && turned.contains(&entry.owner()) {
-                due.push(key.into());
+                due.push((key.into(), ChangeKind::Shown));
             }
         });
+        for (key, shows) in due {
+            let held = replica.values(key);
+            let stays =
+                shown(&held, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
+            // An owner has gone, and another has the same value, so readers see nothing new.
+            if stays && !differ(&held.iter().collect::<Vec<_>>()) {
+                *shows = ChangeKind::Update;
+            }
+        }
         if self.next.is_none() {
             self.turned.clear();
         }

@@ -72,6 +72,18 @@ fn records_are_told_when_their_owner_comes_and_goes() {
 }
 
 #[test]
+fn a_value_that_another_owner_has_too_is_not_shown_anew() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::hiding()));
+    here.write(NOW, b"k", put(b"same"));
+    here.take_in(&there.write(NOW, b"k", put(b"same")).unwrap());
+    here.table.set_owners(Some(ORIGINS.into()));
+    let head = here.table.watch();
+    here.table.set_owners(Some([ORIGINS[0]].into()));
+    while here.table.tell_turned() {}
+    assert_eq!(told(&here, head), [(ChangeKind::Update, b"same".to_vec())]);
+}
+
+#[test]
 fn the_end_of_an_expired_value_is_told_as_its_delete() {
     for setup in [Setup::last_writer_wins(), Setup::siblings()] {
         let mut here = Replica::new(ORIGINS[0], &setup);

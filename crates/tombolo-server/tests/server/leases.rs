@@ -82,6 +82,23 @@ fn the_far_side_hides_the_records_and_tells_its_clients() {
 }
 
 #[apply(simulated)]
+fn a_member_of_two_leases_is_told_to_leave_with_the_second() {
+    let (servers, [mut client, _]) = declared(&format!("{ROOMS} index 4"));
+    let ids = [(); 2].map(|()| grant(&mut client, 600_000));
+    for id in &ids {
+        client.call(&format!("tombolo with {id} sadd lobby ada"));
+    }
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    let mut subscriber = servers[0].connect();
+    subscriber.call("psubscribe __keyspace@*");
+    for id in &ids {
+        client.ask(&format!("tombolo lease revoke {id}"), ":1|");
+        sleep(Duration::from_secs(5));
+    }
+    assert_eq!([&subscriber.reply()[3], &subscriber.reply()[3]], ["srem", "del"]);
+}
+
+#[apply(simulated)]
 fn many_records_are_counted_once_while_an_ended_lease_cannot_be_removed() {
     let (servers, [mut client, _]) = declared(HIDES);
     cut(&servers);

@@ -258,6 +258,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "hidden.intersection(&hides)",
     },
     Mutant {
+        name: "watch: the sweep of an expiry that was told is an update",
+        seeds: 0,
+        file: "feed.rs",
+        right: "shown(before, replica) != shown(after, replica)",
+        wrong: "!shown(after, replica).is_empty()",
+    },
+    Mutant {
+        name: "watch: a value that another owner has too is shown anew",
+        seeds: 0,
+        file: "feed.rs",
+        right: "stays && !differ(&held.iter().collect::<Vec<_>>())",
+        wrong: "false",
+    },
+    Mutant {
         name: "watch: a cursor that is too old goes on",
         seeds: 0,
         file: "feed.rs",
