@@ -221,6 +221,22 @@ impl Membership {
         // A leader notes which members have ended.
         cx.wake_all();
         let before = core::mem::replace(&mut self.states, states);
+        // Listeners know nodes by name, so a process goes down before its successor comes up.
+        for (node, &state) in before.iter().filter(|(id, _)| !self.states.contains_key(id)) {
+            if state == MemberState::Up {
+                // No newer process has taken the node's place: other nodes gave it up and forgot it
+                // before this node did.
+                let succeeded = cx.members.successor(node).is_some();
+                let cause = if succeeded { DownCause::Superseded } else { DownCause::Silent };
+                cx.effects.notify(Notice::Down { node: node.clone(), cause });
+            }
+            if cx.members.named(&node.name).is_none() {
+                self.dials.forget(node);
+                cx.paths.forget(node);
+                let node = node.clone();
+                cx.effects.notify(Notice::Forgotten { node, has_left: state == MemberState::Left });
+            }
+        }
         for (node, state) in self.states.iter().filter(|(id, state)| before.get(id) != Some(state))
         {
             let was_up = before.get(node) == Some(&MemberState::Up);
@@ -232,20 +248,6 @@ impl Membership {
                 MemberState::Left => Notice::Down { node, cause: DownCause::Left },
                 MemberState::Down => Notice::Down { node, cause: DownCause::Silent },
             });
-        }
-        for (node, state) in before.into_iter().filter(|(id, _)| !self.states.contains_key(id)) {
-            if state == MemberState::Up {
-                // No newer process has taken the node's place: other nodes gave it up and forgot it
-                // before this node did.
-                let succeeded = cx.members.successor(&node).is_some();
-                let cause = if succeeded { DownCause::Superseded } else { DownCause::Silent };
-                cx.effects.notify(Notice::Down { node: node.clone(), cause });
-            }
-            if cx.members.named(&node.name).is_none() {
-                self.dials.forget(&node);
-                cx.paths.forget(&node);
-                cx.effects.notify(Notice::Forgotten { node, has_left: state == MemberState::Left });
-            }
         }
         cx.catalog.ids().for_each(|id| cx.catalog.show_owners(id, &cx.members));
     }

@@ -213,3 +213,21 @@ async fn a_node_that_leaves_after_a_split_takes_no_write_along() {
     nodes[0].leave().await;
     assert_eq!(tables[1].len(), 20_000);
 }
+
+#[tokio::test(flavor = "current_thread")]
+async fn a_node_that_restarts_at_once_goes_down_before_it_comes_up() {
+    let (mut nodes, tables) = cluster(2).await;
+    let mut events = nodes[0].events();
+    let name = nodes[1].name().to_owned();
+    drop((nodes.pop(), tables));
+    let _again = start(&name, &[&nodes[0]]).await;
+    let mut told = Vec::new();
+    while told.len() < 2 {
+        match events.next().await.unwrap() {
+            NodeEvent::NodeDown { .. } => told.push("down"),
+            NodeEvent::NodeUp { .. } => told.push("up"),
+            _ => {}
+        }
+    }
+    assert_eq!(told, ["down", "up"]);
+}
