@@ -56,8 +56,8 @@ pub struct Undecided {
 /// One write or delete of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct KeyEvent {
-    /// Name of the write, `NODE:SEQUENCE`. If the writing process is gone, `NODE` is its
-    /// hexadecimal id.
+    /// Name of the write, `NODE:SEQUENCE@PROCESS`. If the writing process is gone, it is
+    /// `PROCESS:SEQUENCE`.
     pub dot: String,
     /// Time of the write, by the hybrid logical clock.
     #[serde(with = "json::time")]

@@ -4,6 +4,9 @@ use tombolo::{Node, NodeEvent};
 
 use crate::rights::Rights;
 
+/// The beginning of all these channels.
+const ALL: &str = "__tombolo__:";
+
 /// The channel of `up NAME` and `down NAME`.
 const NODES: &str = "__tombolo__:node";
 
@@ -14,13 +17,16 @@ const CONFLICTS: &str = "__tombolo__:conflict:";
 /// sees itself.
 pub(super) fn publish(node: &Node, event: &NodeEvent) {
     match event {
-        NodeEvent::NodeUp { node: name } => node.publish_here(NODES, format!("up {name}")),
-        NodeEvent::NodeDown { node: name, .. } => node.publish_here(NODES, format!("down {name}")),
-        NodeEvent::Conflict { table, key, .. } => {
-            node.publish_here(format!("{CONFLICTS}{table}"), key)
+        NodeEvent::NodeUp { node: name } => _ = node.publish_here(NODES, format!("up {name}")),
+        NodeEvent::NodeDown { node: name, .. } => {
+            node.publish_here(NODES, format!("down {name}"));
         }
-        _ => return,
-    };
+        NodeEvent::Conflict { table, key, .. } => {
+            node.publish_here(format!("{CONFLICTS}{table}"), key);
+        }
+        NodeEvent::Missed { .. } => node.cut_off_subscribers(ALL),
+        _ => {}
+    }
 }
 
 /// Returns false for a message that names a key which the user may not read.

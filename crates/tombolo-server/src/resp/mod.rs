@@ -187,7 +187,9 @@ async fn listen(
             Some(event) = events.next() => {
                 events::publish(&shared.node, &event);
                 // Another node may have created a database.
-                shared.notifier.refresh();
+                if !matches!(event, tombolo::NodeEvent::Conflict { .. }) {
+                    shared.notifier.refresh();
+                }
             }
             () = &mut keeping_policy => unreachable!("it never returns"),
             () = shutdown.cancelled() => break,

@@ -96,3 +96,40 @@ fn a_worker_hears_of_nodes_and_conflicts_and_resolves_only_what_it_has_seen() {
     assert_eq!(one.call(&resolve), Value::Null);
     until("the later write stays", || two.call("get k") == "later");
 }
+
+#[apply(simulated)]
+fn a_worker_hears_of_each_of_many_conflicts_or_loses_its_connection() {
+    let (servers, mut clients) = declared("policy merge_only");
+    let mut worker = servers[0].connect();
+    worker.call("subscribe __tombolo__:conflict:t");
+    cut(&servers);
+    for (client, value) in clients.iter_mut().zip(["one", "two"]) {
+        let pairs: Vec<_> = (0..5_000).map(|key| format!("{key} {value}")).collect();
+        client.ask(&format!("mset {}", pairs.join(" ")), "+OK|");
+    }
+    heal(&servers);
+    whole(&servers);
+    tombolo_platform::task::sleep(std::time::Duration::from_secs(20));
+    let channel = "__tombolo__:conflict:t";
+    if clients[0].call(&format!("publish {channel} end")) != 0 {
+        let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
+        assert_eq!(keys.take_while(|key| key != "end").count(), 5_000);
+    }
+}
+
+#[apply(simulated)]
+fn a_decision_does_not_replace_what_the_writer_of_a_sibling_wrote_after_its_restart() {
+    let mut fleet = Fleet::new("n1 n2");
+    fleet["n1"].connect().ask("tombolo create t policy merge_only index 4", "+OK|");
+    fleet.database("n2", 4).ask("set k seen", "+OK|");
+    let mut worker = fleet.database("n1", 4);
+    worker.call("hello 3");
+    let siblings = worker.call("tombolo siblings k");
+    fleet.stop("n2");
+    fleet.start("n2");
+    fleet.until_whole();
+    fleet.database("n2", 4).ask("set k unseen", "+OK|");
+    until("the write is here", || worker.call("get k") == "unseen");
+    let dot = siblings[0]["dot"].as_str().unwrap();
+    assert_eq!(worker.call(&format!("tombolo resolve t k delete if {dot}")), Value::Null);
+}

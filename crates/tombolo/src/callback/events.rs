@@ -109,6 +109,12 @@ pub enum NodeEvent {
         /// True if the clock is off by too much, false once it is back within the limit.
         wrong: bool,
     },
+    /// The listener was more than 1,024 events behind, and has missed the oldest. Read the
+    /// [status](crate::Node::status) and the [undecided keys](crate::Table::undecided) anew.
+    Missed {
+        /// Number of the events that were left out.
+        events: u64,
+    },
 }
 
 /// The events of one node.
@@ -142,18 +148,18 @@ impl Events {
     }
 
     pub(crate) fn all(&self, running: CancellationToken) -> Listener<NodeEvent> {
-        Listener { receiver: self.sender.subscribe(), running }
+        let of_gap = |events| Some(NodeEvent::Missed { events });
+        Listener { receiver: self.sender.subscribe(), running, of_gap }
     }
 
     pub(crate) fn departures(&self, running: CancellationToken) -> Listener<Arc<Guard>> {
-        Listener { receiver: self.departures.subscribe(), running }
+        Listener { receiver: self.departures.subscribe(), running, of_gap: |_| None }
     }
 }
 
 /// Stream of a node's events, from its creation on.
 ///
-/// The stream ends when the node stops. A listener that is more than 1,024 events behind misses the
-/// oldest.
+/// The stream ends when the node stops. A listener that falls behind gets [`NodeEvent::Missed`].
 pub struct EventStream {
     next: ReusableBoxFuture<'static, (Option<NodeEvent>, Listener<NodeEvent>)>,
 }
@@ -191,6 +197,8 @@ pub(crate) struct Listener<E> {
     receiver: broadcast::Receiver<E>,
     /// Cancelled when the node ends.
     running: CancellationToken,
+    /// Returns the event that stands for a number of missed ones, if there is one.
+    of_gap: fn(u64) -> Option<E>,
 }
 
 impl<E: Clone> Listener<E> {
@@ -207,6 +215,9 @@ impl<E: Clone> Listener<E> {
                 Ok(event) => return Some(event),
                 Err(broadcast::error::RecvError::Lagged(missed)) => {
                     tracing::warn!(missed, "a listener is too slow for the node's events");
+                    if let Some(event) = (self.of_gap)(missed) {
+                        return Some(event);
+                    }
                 }
                 Err(broadcast::error::RecvError::Closed) => return None,
             }

@@ -28,8 +28,9 @@ pub enum Choice<'a> {
     Delete,
 }
 
-/// Error of [`RawTable::resolve`] and [`RawTable::undo`]. Nothing was changed, unless it is a
-/// [`WriteError`] that is not [undone](WriteError::is_undone).
+/// Error of [`Table::resolve`](crate::Table::resolve) and [`Table::undo`](crate::Table::undo).
+/// Nothing was changed, unless it is a [`WriteError`] that is not
+/// [undone](WriteError::is_undone).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
@@ -61,6 +62,11 @@ pub enum ResolveError {
     /// The key holds nothing.
     #[error("key {0:?} holds nothing")]
     Nothing(String),
+    /// The write was given an expiry or a lease.
+    #[error(
+        "a decision keeps the expiry and the owner of its values; change them by another write"
+    )]
+    Options,
     /// The write cannot be made.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -100,8 +106,11 @@ impl Writers<'_> {
     }
 
     fn name(&self, Dot { origin, seq }: Dot) -> String {
-        let node = self.names.get(&origin).cloned();
-        format!("{}:{seq}", node.unwrap_or_else(|| format!("{:016x}", origin.0)))
+        match self.names.get(&origin) {
+            // Each process of a node counts its writes from 1.
+            Some(node) => format!("{node}:{seq}@{:08x}", origin.0 >> 32),
+            None => format!("{:016x}:{seq}", origin.0),
+        }
     }
 
     fn event(&self, record: &[u8], entry: &Entry) -> KeyEvent {
