@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Holder, Node};
 use crate::plan::Plan;
 use crate::story::{self, tell};
 use crate::verdict::Action;
-use crate::work;
+use crate::work::{self, ancestors::Program};
 use faults::Fault;
 use std::time::Duration;
 use tables::Tables;
@@ -87,7 +87,8 @@ async fn direct(plan: Plan, outside: &'static Process) {
     clients.push(spawn_local(work::listening::subscribers(cluster)));
     clients.push(spawn_local(work::listening::caches(cluster)));
     clients.push(spawn_local(work::programs::programs(cluster)));
-    clients.extend([true, false].map(|it| spawn_local(work::ancestors::programs(cluster, it))));
+    clients.push(spawn_local(work::listening::observers(cluster)));
+    clients.extend(Program::ALL.map(|it| spawn_local(work::ancestors::programs(cluster, it))));
     for node in cluster.members() {
         spawn_local(work::late_reader(cluster, node));
     }

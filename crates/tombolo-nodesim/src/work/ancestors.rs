@@ -1,13 +1,15 @@
-//! Programs for what no Redis has: presence with a lease, and a cart that a function merges.
+//! Programs for what no Redis has: presence with a lease, a cart that a function merges, and a
+//! draft that its writers merge.
 //!
 //! Each begins in a whole cluster, goes through any nodes and any faults, and is judged whenever
 //! the cluster is whole again.
 
 use super::next;
-use crate::client::{Client, Outcome, number, text};
+use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::{Cluster, Holder};
 use crate::story::{fail, see};
 use crate::verdict::{Promise, Sight};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_cli::client::{Batch, Reply};
@@ -40,19 +42,41 @@ struct Run {
     key: String,
 }
 
+/// The kinds of programs.
+#[derive(Clone, Copy)]
+pub enum Program {
+    Presence,
+    Cart,
+    Draft,
+}
+
+impl Program {
+    pub const ALL: [Program; 3] = [Program::Presence, Program::Cart, Program::Draft];
+}
+
 /// Has one program after the other, until the run is over.
-pub async fn programs(cluster: &'static Cluster, is_presence: bool) {
-    // Level 15 has neither, and a jump of the clocks ends leases early.
+pub async fn programs(cluster: &'static Cluster, program: Program) {
+    // Level 15 has no leases and no Lua policy, and a jump of the clocks ends leases early.
     let takes_part = !cluster.plan.is_old && !cluster.plan.has_clock_jumps() && percent(40);
-    let (table, write, find) = one_of(PRESENCE);
-    let baskets =
-        one_of(["baskets POLICY lua(union)", "baskets POLICY lua(union) CONSISTENCY ordered"]);
+    let (rooms, write, find) = one_of(PRESENCE);
+    let table = match program {
+        Program::Presence => rooms,
+        Program::Cart => {
+            one_of(["baskets POLICY lua(union)", "baskets POLICY lua(union) CONSISTENCY ordered"])
+        }
+        Program::Draft => {
+            one_of(["drafts POLICY merge_only", "drafts POLICY merge_only CONSISTENCY ordered"])
+        }
+    };
     while takes_part && !cluster.is_over.get() {
         sleep(chance::millis(100..2_000)).await;
         if cluster.whole_since().is_some_and(|since| since <= now()) {
-            let table = if is_presence { table } else { baskets };
             let run = Run { cluster, table, key: format!("user:{}", next()) };
-            let _ = if is_presence { run.be_present(write, find).await } else { run.shop().await };
+            let _ = match program {
+                Program::Presence => run.be_present(write, find).await,
+                Program::Cart => run.shop().await,
+                Program::Draft => run.draft().await,
+            };
         }
     }
 }
@@ -94,6 +118,9 @@ impl Run {
         // A renewal without a reply may be executed up to the end of the term, and begin another.
         let mut terms = 1;
         for _ in 0..chance::within(0..20) {
+            if percent(15) {
+                let _ = self.intrude(id, write).await;
+            }
             let sent = now();
             let Ok((_, by)) = self.ask(&format!("TOMBOLO LEASE RENEW {id}")).await else {
                 terms += 1;
@@ -128,6 +155,24 @@ impl Run {
         Ok(())
     }
 
+    /// Tries a lease as another user, who has all rights.
+    async fn intrude(&self, id: &str, write: &str) -> Outcome<()> {
+        let mut stranger = self.client(false).await?;
+        stranger.ask("ACL SETUSER stranger on >secret ~* +@all").await?;
+        stranger.ask("AUTH stranger secret").await?;
+        let with = format!("WITH {id} {}", write.replace('?', "stranger"));
+        let tries = [format!("LEASE RENEW {id}"), format!("LEASE REVOKE {id}"), with];
+        let line = chance::pick(tries).expect("there are three");
+        match stranger.ask(&format!("TOMBOLO {line}")).await {
+            Ok(reply) if !line.contains("REVOKE") || number(&reply) == 1 => {
+                fail(Promise::Rights, format!("a stranger gets {reply:?} for {line}"))
+            }
+            Err(miss) if !miss.text().starts_with("NOLEASE") => {}
+            _ => see(Sight::StrangerRefused),
+        }
+        Ok(())
+    }
+
     fn expect(&self, holds: bool, otherwise: &str) {
         if !holds {
             fail(Promise::Leases, format!("{} in {} {otherwise}", self.key, self.table));
@@ -144,19 +189,66 @@ impl Run {
             items.extend(self.ask(&format!("APPEND ? {item},")).await.map(|(_, by)| (item, by)));
             sleep(chance::millis(0..one_of([1, 1_000]))).await;
         }
+        self.find_all(&items, "GET ?", |cart| items_in([text(cart)])).await;
+        Ok(())
+    }
+
+    /// Lets two rivals add items to a draft. Each replaces only the siblings that it has merged.
+    async fn draft(&self) -> Outcome<()> {
+        self.client(true).await?.ask(&format!("SET {} ,", self.key)).await?;
+        let mut items = Vec::new();
+        for _ in 0..chance::within(5..40) {
+            let (one, other) = tokio::join!(self.revise(), self.revise());
+            items.extend([one, other].into_iter().flatten().flatten());
+            sleep(chance::millis(0..one_of([1, 1_000]))).await;
+        }
+        self.find_all(&items, "TOMBOLO SIBLINGS ?", |all| items_in(fields(all, "value"))).await;
+        Ok(())
+    }
+
+    /// Returns the new item and its holder, unless the draft has changed meanwhile.
+    async fn revise(&self) -> Outcome<Option<(String, Holder)>> {
+        let (siblings, _) = self.ask("TOMBOLO SIBLINGS ?").await?;
+        let item = next().to_string();
+        let merged = Vec::from_iter(items_in(fields(&siblings, "value").chain([&*item]))).join(",");
+        let dots = Vec::from_iter(fields(&siblings, "dot")).join(" ");
+        let line = format!("TOMBOLO RESOLVE drafts ? VALUE {merged} IF {dots}");
+        let (reply, by) = self.ask(&line).await?;
+        if text(&reply) != "OK" {
+            see(Sight::DraftOutdated);
+            return Ok(None);
+        }
+        (siblings.elements().len() > 1).then(|| see(Sight::DraftsMerged));
+        Ok(Some((item, by)))
+    }
+
+    /// Waits until the cluster is whole. The reply to `line` must have all items then.
+    async fn find_all(
+        &self,
+        items: &[(String, Holder)],
+        line: &str,
+        read: impl Fn(&Reply) -> BTreeSet<String>,
+    ) {
         while !self.cluster.is_over.get() {
             sleep(SLACK).await;
-            let Some(cart) = self.ask_whole("GET ?").await else { continue };
-            let lacks = |item: &str| !text(&cart).split(',').any(|it| it == item);
-            if let Some((item, by)) =
-                items.iter().find(|it| lacks(&it.0) && self.cluster.keeps(&it.1))
-            {
+            let Some(found) = self.ask_whole(line).await.map(|reply| read(&reply)) else {
+                continue;
+            };
+            let is_lost =
+                |(item, by): &&(String, Holder)| !found.contains(item) && self.cluster.keeps(by);
+            if let Some((item, by)) = items.iter().find(is_lost) {
                 let Run { key, table, .. } = self;
                 fail(Promise::NothingLost, format!("{key} in {table} lacks {item}, from {by}"));
             }
-            see(Sight::CartJudged);
-            break;
+            return see(Sight::CartJudged);
         }
-        Ok(())
     }
+}
+
+fn fields<'r>(maps: &'r Reply, name: &'r str) -> impl Iterator<Item = &'r str> {
+    maps.elements().iter().map(move |map| text(field(map, name)))
+}
+
+fn items_in<'v>(values: impl IntoIterator<Item = &'v str>) -> BTreeSet<String> {
+    values.into_iter().flat_map(|value| value.split(',')).map(str::to_owned).collect()
 }

@@ -1,10 +1,11 @@
 //! Subscribers and caches. Each gets all that is meant for it, or loses its connection.
 
 use super::next;
-use crate::client::{Client, Outcome, number};
+use crate::client::{Client, Outcome, field, number, text};
 use crate::cluster::Cluster;
 use crate::story::{fail, see};
 use crate::verdict::{Promise, Sight};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 use tombolo_world::chance::{self, one_of};
@@ -27,6 +28,59 @@ pub async fn caches(cluster: &'static Cluster) {
         let _ = cache(cluster).await;
         sleep(chance::millis(500..4_000)).await;
     }
+}
+
+/// Has one listener for the events of nodes after the other, until the run is over.
+pub async fn observers(cluster: &'static Cluster) {
+    while !cluster.is_over.get() {
+        let _ = observe(cluster).await;
+        sleep(chance::millis(100..500)).await;
+    }
+}
+
+/// Follows the members by the events of one node, which must agree with its status when that rests.
+async fn observe(cluster: &'static Cluster) -> Outcome<()> {
+    let mut listener = Client::connect(cluster, cluster.any_member()).await?;
+    let mut asker = listener.to(listener.node).await?;
+    listener.ask("SUBSCRIBE __tombolo__:node").await?;
+    let mut before = members(&mut asker).await?;
+    let mut told: BTreeMap<_, _> = before.iter().map(|(name, it)| (name.clone(), it.0)).collect();
+    while !cluster.is_over.get() {
+        let stretch = listener.process.stretch();
+        while let Some(message) = listener.pushed(ARRIVES_WITHIN / 2).await? {
+            let (state, name) = text(&message.elements()[2]).split_once(' ').expect("two words");
+            told.insert(name.to_owned(), state == "up");
+            see(Sight::NodeEventHeard);
+        }
+        let after = members(&mut asker).await?;
+        let has_run = stretch.is_some() && stretch == listener.process.stretch();
+        for (name, state) in after.iter().filter(|(name, it)| before.get(*name) == Some(it)) {
+            if has_run && state.0 != (told.get(name) == Some(&true)) {
+                let node = listener.node.name();
+                fail(
+                    Promise::Messages,
+                    format!("{node} has {name} as {state:?}, and told {told:?}"),
+                );
+            }
+        }
+        let is_gone = |name: &String| !before.contains_key(name) && !after.contains_key(name);
+        if has_run && told.iter().any(|(name, is_up)| *is_up && is_gone(name)) {
+            fail(
+                Promise::Messages,
+                format!("{} has {after:?}, and told {told:?}", asker.node.name()),
+            );
+        }
+        before = after;
+    }
+    Ok(())
+}
+
+/// Returns for each member whether it is up, and since when it is so.
+async fn members(client: &mut Client) -> Outcome<BTreeMap<String, (bool, u64)>> {
+    let status = client.ask("TOMBOLO STATUS").await?;
+    let members = field(&status, "members").elements().iter();
+    let state = |it| (text(field(it, "state")) == "up", number(field(it, "since")));
+    Ok(members.map(|it| (text(field(it, "name")).to_owned(), state(it))).collect())
 }
 
 /// Subscribes while the cluster is whole, and publishes numbers through whatever comes then.

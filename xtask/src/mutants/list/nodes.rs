@@ -323,4 +323,34 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         right: "is_reset || knowledge.is_level_15",
         wrong: "true",
     },
+    Planted {
+        name: "RESOLVE IF replaces siblings that its client has not seen",
+        file: "tombolo/src/table/conflict.rs",
+        right: "held == seen.iter().map(|dot| (*dot).to_owned()).collect()",
+        wrong: "held.len() + seen.len() > 0",
+    },
+    Planted {
+        name: "any user can use a lease",
+        file: "tombolo-data/src/leases.rs",
+        right: "it.user == user && it.is_live(self.start.now)",
+        wrong: "it.is_live(self.start.now)",
+    },
+    Planted {
+        name: "a record is shown after the term of its lease",
+        file: "tombolo-data/src/leases.rs",
+        right: "lease.until.max(self.start.now.plus(lease.span))",
+        wrong: "lease.until.plus(60_000)",
+    },
+    Planted {
+        name: "a node that is back is not told to be up",
+        file: "tombolo/src/engine/notice.rs",
+        right: "self.callbacks.tell(NodeEvent::NodeUp { node: node.name })",
+        wrong: "()",
+    },
+    Planted {
+        name: "a link from before the catalog gets no names of strict tables",
+        file: "tombolo/src/strict/applying.rs",
+        right: "self.greet(it)",
+        wrong: "()",
+    },
 ];
