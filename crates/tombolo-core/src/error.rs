@@ -28,8 +28,8 @@ impl DeclarationMismatch {
         if self.theirs.can_become(&self.ours) {
             "declare it the same way on both, or alter it (node.admin().alter, tombolo alter)"
         } else if self.theirs.encoding != self.ours.encoding {
-            "Rust types (node.table, records, bag) and bytes (node.database, raw_table, Redis \
-             clients) cannot share a table: open it as it was created, or give it another name"
+            "Rust types (Table, Bag) and bytes (Database, Definition::plain, Redis clients) \
+             cannot share a table: open it as it was created, or give it another name"
         } else {
             "declare it the same way on both, or give it another name"
         }

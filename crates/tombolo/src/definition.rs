@@ -1,6 +1,7 @@
 //! Definitions of tables, and the one call that opens them.
 
 use crate::callback::resolve::{Resolution, Sibling, Version};
+use crate::codec::shape::Shape;
 use crate::codec::{Codec, DecodeError};
 use crate::database::Database;
 use crate::node::{CreateError, Node};
@@ -247,6 +248,26 @@ fn check<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> Result<(),
     outcome
 }
 
+/// Fails if this process has opened the table with types of other shapes than those of `H`.
+fn check_shapes<H: Handle>(raw: &RawTable) -> Result<(), CreateError> {
+    // The bytes of a plain table are text as well as a number.
+    if !raw.is_typed() {
+        return Ok(());
+    }
+    let wanted = [("keys", Shape::of::<H::Key>()), ("values", Shape::of::<H::Value>())];
+    let parts = || wanted.iter().zip(&raw.shared.shapes).filter(|(it, _)| it.1 != Shape::Any);
+    for ((part, shape), known) in parts() {
+        if let Some(known) = known.get().filter(|known| *known != shape) {
+            let name = raw.name();
+            return Err(CreateError::Types(format!(
+                "the {part} of {name:?} are {known}, not {shape}"
+            )));
+        }
+    }
+    parts().for_each(|((_, shape), known)| _ = known.set(*shape));
+    Ok(())
+}
+
 impl<K, V> Opens for Table<K, V>
 where
     K: Serialize + DeserializeOwned + 'static,
@@ -321,8 +342,9 @@ impl Node {
     /// # Errors
     ///
     /// [`CreateError`]: the cluster declares the table differently, the definition is not valid,
-    /// the node is shut out of its cluster, or it stopped. [`CreateError::Types`] if the table has
-    /// records, and none of the first 64 has the types of the definition.
+    /// the node is shut out of its cluster, or it stopped. [`CreateError::Types`] if none of the
+    /// first 64 records has the types of the definition, or if this node has opened the table with
+    /// another kind of type, such as numbers for text. Another version of a struct is no error.
     ///
     /// # Cancel safety
     ///
@@ -358,7 +380,8 @@ impl Node {
                 opened => break opened?,
             }
         };
-        let handle = H::of(raw.clone(), self).map_err(CreateError::Types)?;
+        let handle = H::of(raw.clone(), self).map_err(|it| CreateError::Types(it.to_string()))?;
+        check_shapes::<H>(&raw)?;
         // Only now, because a function of other types would replace one that works.
         definition.register(&raw);
         Ok(handle)

@@ -66,7 +66,7 @@ pub use tombolo_status::Status;
 pub use tombolo_store::CountedSystem;
 pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{Bag, Batch, BeginsWith, Ref, Table, Transaction, Write};
-pub use watch::{Cursor, TableWatch, WatchEvent};
+pub use watch::{Cursor, DatabaseWatch, TableWatch, WatchEvent};
 
 /// Administrative operations and their error; see [`Node::admin`].
 pub mod admin {

@@ -8,6 +8,7 @@ pub(crate) mod key;
 mod msgpack;
 pub(crate) mod packed;
 pub(crate) mod plain;
+pub(crate) mod shape;
 #[cfg(test)]
 mod tests;
 

@@ -15,7 +15,7 @@ use tombolo_data::{Refusal, TransactionError};
 #[non_exhaustive]
 pub enum WriteError {
     /// The node has not joined its cluster yet, or the table is being filled from the peers for the
-    /// first time. Wait for [`RawTable::writable`](crate::raw::RawTable::writable), or try again.
+    /// first time. Try again shortly.
     #[error("the node has not joined the cluster, or the table is being filled; try again shortly")]
     NotReady,
     /// Key and value together are larger than a record may be. Split the value.
@@ -40,8 +40,8 @@ pub enum WriteError {
          values are put into kind=set and kind=ordered_set"
     )]
     Kind(Kind),
-    /// The table holds Rust values, and a call of [`RawTable`](crate::raw::RawTable) wrote other
-    /// bytes, or could have. Use the methods of [`Table`](crate::Table).
+    /// The table holds Rust values, and a call of the feature `raw` wrote other bytes, or could
+    /// have. Use the methods of [`Table`](crate::Table).
     #[error(
         "the table is typed, and takes no other bytes: use the methods of its Table, such as \
          Table::transaction, or give JSON to `tombolo set` or HTTP"
@@ -54,19 +54,18 @@ pub enum WriteError {
     /// Open the table again: a dropped table is then recreated empty.
     #[error("the table was dropped, or replaced by another node's; open it again")]
     Withdrawn,
-    /// The table is paused by [`RawTable::pause`](crate::raw::RawTable::pause). Wait for
-    /// [`RawTable::unpaused`](crate::raw::RawTable::unpaused).
+    /// The table is [paused](crate::Table::pause).
     #[error("the table is paused; wait until it moves again")]
     Paused,
     /// The node has left the cluster or had to stop. Start it again.
     #[error("the node has stopped")]
     Stopped,
-    /// The table is declared `consistency=ordered`, so a write cannot be made at once. Use
-    /// [`RawTable::write`](crate::raw::RawTable::write), or a typed table.
+    /// The table is declared `consistency=ordered`, so a write cannot be made at once. Only
+    /// calls of the feature `raw` fail so.
     #[error("the leader orders the writes of this table; use a write that waits, such as `write`")]
     Ordered,
-    /// The transaction needs the leader, and this node cannot execute it now. Use
-    /// [`RawTable::transaction`](crate::raw::RawTable::transaction).
+    /// The transaction needs the leader, and this node cannot execute it now. Only calls of
+    /// the feature `raw` fail so.
     #[error("the write needs the leader, which is another node or busy; send it there")]
     NotLeader,
     /// The keys lie in different fragments of the table, which cannot be written in one step.
@@ -76,7 +75,7 @@ pub enum WriteError {
     /// The write depends on a key with concurrent values, and the table's resolver or version
     /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
     /// both, as `merge_only` does. Try again, or replace all values by a plain write or
-    /// [`RawTable::resolve`](crate::raw::RawTable::resolve).
+    /// [`Table::resolve`](crate::Table::resolve).
     #[error("{}", TransactionError::Undecided)]
     Undecided,
     /// The write is [guarded](crate::Departure::guarded), and would have changed the value or the

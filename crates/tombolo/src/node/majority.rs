@@ -7,7 +7,7 @@ impl Node {
     /// node serves the tables that merge either way.
     ///
     /// In a cluster with strict tables, a node has a majority while it serves them. That outlasts
-    /// the election of a leader: see [`RawTable::outage`](crate::raw::RawTable::outage).
+    /// the election of a leader.
     ///
     /// Otherwise it must be linked with more than half of the [members](Node::members), itself
     /// included. Exactly half is a majority if it has the member with the lowest name. Members that

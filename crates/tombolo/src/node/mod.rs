@@ -16,7 +16,6 @@ mod topics;
 
 use self::admin::Admin;
 use crate::callback::events::EventStream;
-use crate::codec::DecodeError;
 use crate::codec::field::Path;
 use crate::engine::Engine;
 use crate::handle::Handle;
@@ -70,9 +69,9 @@ pub enum CreateError {
     /// The definition of a database has a rule that no database can have. Nothing was changed.
     #[error("database {0:?} can have no ttl, policy, order, fragments or hiding; leave that out")]
     Database(String),
-    /// The table's records are of other types than the definition's. Nothing was changed.
-    #[error("{0}; open it with the types of its records, or drop it")]
-    Types(DecodeError),
+    /// The table has other types than the definition. Nothing was changed.
+    #[error("{0}; open it with its types, or drop it")]
+    Types(String),
     /// The policy has a field that is written like a path and is not a valid one.
     #[error("{0}")]
     Field(String),

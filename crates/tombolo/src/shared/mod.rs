@@ -20,6 +20,7 @@ pub(crate) use write::Execution;
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
 use crate::clock::{ClockOffset, now, steady};
+use crate::codec::shape::Shape;
 use crate::memory::Memory;
 use crate::mesh::Mesh;
 use crate::model::receipt::Receipt;
@@ -38,7 +39,7 @@ use parts::lock::BellLock;
 use parts::machine::Machine;
 use parts::time::Time;
 use std::sync::atomic::{AtomicBool, AtomicU16};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table,
@@ -109,6 +110,8 @@ pub(crate) struct SharedTable {
     hub: Hub,
     acks: Acks,
     access: Access,
+    /// The shapes of the keys and the values that this process has first opened the table with.
+    pub(crate) shapes: [OnceLock<Shape>; 2],
     /// The handle by which the caches of the node know the table.
     itself: Weak<SharedTable>,
 }
@@ -137,6 +140,7 @@ impl SharedTable {
             hub: Hub::default(),
             acks: Acks::new(common.lists.awaited.entrance(id)),
             access,
+            shapes: Default::default(),
             common,
             itself: Weak::clone(itself),
         })

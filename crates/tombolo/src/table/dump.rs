@@ -14,7 +14,7 @@ use tombolo_wire::{DumpAsk, DumpPage, DumpRecord};
 /// Number of this node's own records that are copied before other tasks get a turn.
 const COPIED: usize = 1_024;
 
-/// Error of [`RawTable::remote_dump`]. Reading changes nothing, so it can be tried again.
+/// Error of [`Table::remote_dump`](crate::Table::remote_dump). It can be tried again.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DumpError {

@@ -8,7 +8,8 @@ use std::convert::Infallible;
 use std::future::Future;
 use tokio::sync::SemaphorePermit;
 
-/// Guard that keeps a table paused on this node until it is dropped; see [`RawTable::pause`].
+/// Guard that keeps a table paused on this node until it is dropped; from
+/// [`Table::pause`](crate::Table::pause).
 #[must_use = "the table moves again as soon as the guard is dropped"]
 pub struct PauseGuard {
     table: RawTable,

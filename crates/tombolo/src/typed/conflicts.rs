@@ -1,16 +1,17 @@
 //! The conflicts of a typed table.
 
-use super::{Table, Write};
+use super::{Options, Table, Write};
 use crate::codec::{DecodeError, EncodesAs};
 use crate::model::error::WriteError;
 use crate::model::receipt::Acked;
 use crate::table::conflict::{Choice, ResolveError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tombolo_data::Expiry;
 use tombolo_status::Conflict;
 
 /// Conflicts: values that were written concurrently. A decision has the expiry and the owner that
-/// the values give it, whatever the options of its [`Write`] are.
+/// the values give it. A [`Write`] that has others fails with [`ResolveError::Options`].
 impl<K, V> Table<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -49,6 +50,7 @@ where
         let key = self.codec.key::<K, _>(key);
         let codec = self.codec.clone();
         self.call("resolve").write_alone(move |raw, options| async move {
+            check(options)?;
             let key = key.map_err(WriteError::from)?;
             let siblings = raw.siblings(&key);
             let decided = || {
@@ -72,7 +74,15 @@ where
     /// [`ResolveError`], which says whether the write was made.
     pub fn undo(&self, conflict: &Conflict) -> Write<'static, Acked, ResolveError> {
         let id = conflict.id.clone();
-        self.call("undo")
-            .write_alone(|raw, it| async move { raw.undo(&id, it.ack, it.timeout).await })
+        self.call("undo").write_alone(|raw, options| async move {
+            check(options)?;
+            raw.undo(&id, options.ack, options.timeout).await
+        })
     }
+}
+
+fn check(options: Options) -> Result<(), ResolveError> {
+    let is_plain =
+        options.lease.is_none() && matches!(options.expiry, Expiry::Default | Expiry::Keep);
+    is_plain.then_some(()).ok_or(ResolveError::Options)
 }

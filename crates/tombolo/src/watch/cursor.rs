@@ -7,7 +7,7 @@ use tombolo_core::{Incarnation, TableId, UnknownWord};
 /// Position in the changes of a table on one node. It is valid for as long as the node's process
 /// runs.
 ///
-/// A cursor can be kept as text. [`RawTable::watch_from`](crate::raw::RawTable::watch_from)
+/// A cursor can be kept as text. [`Table::watch_from`](crate::Table::watch_from)
 /// continues from it without a gap if the changes since are still kept.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Cursor {

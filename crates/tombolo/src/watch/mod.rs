@@ -2,12 +2,14 @@
 
 mod content;
 mod cursor;
+mod database;
 mod deadlines;
 mod stream;
 mod typed;
 
 pub use crate::shared::span::Filter;
 pub use cursor::Cursor;
+pub use database::DatabaseWatch;
 pub use stream::Watch;
 pub use typed::TableWatch;
 
@@ -18,7 +20,7 @@ use stream::Start;
 use tombolo_core::Millis;
 use tombolo_platform::timer;
 
-/// Event of a [`Watch`].
+/// Event of a [`TableWatch`].
 ///
 /// The events are enough to keep a copy of what readers see. Store each value under its key, and
 /// remove the keys of [`Delete`](WatchEvent::Delete) and [`Hidden`](WatchEvent::Hidden). In a bag
@@ -101,48 +103,12 @@ const BARRIER: Duration = Duration::from_secs(1);
 const LATE: u64 = 100;
 
 impl RawTable {
-    /// Watches the table. The stream begins with the content, as [`WatchEvent::Insert`], and a
-    /// [`WatchEvent::Current`]. The changes of all keys follow, on whichever node they are written.
-    ///
-    /// The content is read without a lock, so a concurrent write may be emitted twice. No write is
-    /// missed. The changes of one key come in their order.
-    ///
-    /// A write to a watched table costs one entry in a buffer, however many watches there are. The
-    /// buffer has the newest 4 MiB of changes, and exists from the first watch on.
-    ///
-    /// A slow watch does not slow down writers or other watches. It holds up to 1,024 changes (or 1
-    /// MiB), and reads further ones from the buffer. If the buffer has dropped them, the watch
-    /// emits [`WatchEvent::Reset`] and starts over.
-    ///
-    /// Readers do not see a value after its expiry. Its [`WatchEvent::Delete`] comes some seconds
-    /// later, when the value is swept, or [on time](Watch::with_prompt_expiry).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use tombolo::{Declaration, Node, WatchEvent};
-    /// use tombolo::raw::Filter;
-    ///
-    /// let node = Node::builder().name("n1").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let rooms = node.raw_table_with("rooms", Declaration::default()).await?;
-    /// rooms.insert(b"chess/ada", b"online", None)?;
-    ///
-    /// let mut watch = rooms.watch(Filter::Prefix(b"chess/".to_vec()));
-    /// let first = watch.next().await;
-    /// assert!(matches!(first, Some(WatchEvent::Insert { key, .. }) if *key == *b"chess/ada"));
-    /// assert_eq!(watch.next().await, Some(WatchEvent::Current));
-    /// rooms.remove(b"chess/ada")?;
-    /// assert!(matches!(watch.next().await, Some(WatchEvent::Delete { .. })));
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// Watches the keys of a filter, as [`Table::watch`](crate::Table::watch) watches all.
     pub fn watch(&self, filter: Filter) -> Watch {
         Watch::new(self, filter, Start::Content)
     }
 
-    /// Continues a watch with the same filter at `cursor`, and emits the changes since. The cursor
-    /// must be from this process, and the changes must still be buffered. Otherwise
-    /// [`WatchEvent::Reset`] comes first, and then the same as from [`RawTable::watch`].
+    /// Continues a watch with the same filter, as [`Table::watch_from`](crate::Table::watch_from).
     pub fn watch_from(&self, filter: Filter, cursor: &Cursor) -> Watch {
         Watch::new(self, filter, Start::After(cursor))
     }

@@ -13,8 +13,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// Stream of the changes of a [`Table`]'s keys; see
-/// [`RawTable::watch`](crate::raw::RawTable::watch).
+/// Stream of the changes of a [`Table`]'s keys; from [`Table::watch`].
 ///
 /// The watch also implements [`Stream`]. It does not keep the node running, and ends with the
 /// node or when the table is dropped.
@@ -31,8 +30,8 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         TableWatch { watch, codec: raw.codec(), types: PhantomData }
     }
 
-    /// Makes the watch emit a delete at the moment a value expires; see
-    /// [`Watch::with_prompt_expiry`].
+    /// Makes the watch emit a delete at the moment a value expires, instead of seconds later. The
+    /// watch then keeps a copy of each value with an expiry that it emits.
     #[must_use]
     pub fn with_prompt_expiry(self) -> TableWatch<K, V> {
         TableWatch { watch: self.watch.with_prompt_expiry(), ..self }
@@ -53,7 +52,8 @@ impl<K: Serialize + DeserializeOwned, V: DeserializeOwned> TableWatch<K, V> {
         Some(self.decode(event))
     }
 
-    /// Returns the position after the events that were taken so far; see [`Watch::cursor`].
+    /// Returns the position after the events that were taken so far, for [`Table::watch_from`].
+    /// Before the first [`WatchEvent::Current`] it stands for the beginning.
     pub fn cursor(&self) -> Cursor {
         self.watch.cursor()
     }
@@ -80,8 +80,21 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    /// Watches the table: first its content, then the changes of all keys on any node. See
-    /// [`RawTable::watch`](crate::raw::RawTable::watch).
+    /// Watches the table. The stream begins with the content, as [`WatchEvent::Insert`], and a
+    /// [`WatchEvent::Current`]. The changes of all keys follow, on whichever node they are written.
+    ///
+    /// The content is read without a lock, so a concurrent write may be emitted twice. No write is
+    /// missed. The changes of one key come in their order.
+    ///
+    /// A write to a watched table costs one entry in a buffer, however many watches there are. The
+    /// buffer has the newest 4 MiB of changes, and exists from the first watch on.
+    ///
+    /// A slow watch does not slow down writers or other watches. It holds up to 1,024 changes (or 1
+    /// MiB), and reads further ones from the buffer. If the buffer has dropped them, the watch
+    /// emits [`WatchEvent::Reset`] and starts over.
+    ///
+    /// Readers do not see a value after its expiry. Its [`WatchEvent::Delete`] comes some seconds
+    /// later, when the value is swept, or [on time](TableWatch::with_prompt_expiry).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -128,8 +141,9 @@ where
         Ok(TableWatch::new(self.raw().watch(filter), self.raw()))
     }
 
-    /// Continues a watch of the whole table at `cursor`; see
-    /// [`RawTable::watch_from`](crate::raw::RawTable::watch_from).
+    /// Continues a watch of the whole table at `cursor`, and emits the changes since. The cursor
+    /// must be from this process, and the changes must still be buffered. Otherwise
+    /// [`WatchEvent::Reset`] comes first, and then the same as from [`Table::watch`].
     pub fn watch_from(&self, cursor: &Cursor) -> TableWatch<K, V> {
         TableWatch::new(self.raw().watch_from(Filter::All, cursor), self.raw())
     }

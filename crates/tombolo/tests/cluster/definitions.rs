@@ -30,6 +30,44 @@ async fn a_table_does_not_open_over_records_of_other_types() {
 }
 
 #[apply(simulated)]
+async fn an_empty_table_opens_with_other_versions_of_its_types_and_with_no_others() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Id(u64);
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    node.open::<Table<u32, serde_json::Value>>("t").await.unwrap();
+    node.open::<Table<u32, Duration>>("t").await.unwrap();
+    let error = node.open::<Table<String, Duration>>("t").await.unwrap_err().to_string();
+    assert!(error.contains(r#"the keys of "t" are numbers, not text"#), "{error}");
+    assert!(node.open::<Table<u32, Vec<u8>>>("t").await.is_err());
+    node.open::<Table<Id, std::ops::Range<u8>>>("t").await.unwrap();
+    node.open::<Table<u32, serde_json::Value>>("t").await.unwrap();
+    node.admin().drop_table("t").await.unwrap();
+    node.open::<Table<String, String>>("t").await.unwrap();
+}
+
+#[apply(simulated)]
+async fn a_watch_of_a_key_wakes_for_its_changes_on_any_node_and_ends_with_the_database() {
+    let cluster = Cluster::start(2).await;
+    let here: Database = cluster[0].open("d").await.unwrap();
+    let there: Database = cluster[1].open("d").await.unwrap();
+    let mut watch = here.watch("online");
+    let online = there.set::<u32>("online");
+    for member in 0..3 {
+        online.insert(&member).await.unwrap();
+    }
+    assert!(watch.changed().await);
+    there.counter("online2").add(1).await.unwrap();
+    assert!(tokio::time::timeout(TERM, watch.changed()).await.is_err(), "nothing is new");
+    online.touch(TERM).await.unwrap();
+    while here.contains("online") {
+        assert!(watch.changed().await);
+    }
+    cluster[1].admin().drop_table("d").await.unwrap();
+    while watch.changed().await {}
+}
+
+#[apply(simulated)]
 async fn a_conflict_that_came_before_its_function_is_resolved_with_it() {
     let mut cluster = Cluster::start(2).await;
     let carts = || Definition::<Table<u8, BTreeSet<u8>>>::new("carts");

@@ -80,6 +80,10 @@ fn call_tables(node: &Node, consistency: Consistency) {
 }
 
 fn call_keys(db: &Database) {
+    let mut watch = db.watch("watched");
+    assert!(poll_once(watch.changed()).is_pending());
+    block_on(db.counter("watched").add(1)).unwrap();
+    assert!(block_on(watch.changed()));
     let value = db.value::<u32>("value");
     each!(value.insert(&1), value.insert_new(&2), value.touch(PATIENCE), value.touch(None));
     each!(value.clear(), db.remove("value"), db.latest());

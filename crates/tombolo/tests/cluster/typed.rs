@@ -312,12 +312,14 @@ impl Serialize for Unwritable {
 async fn an_undecodable_record_is_an_error_item_and_iteration_continues() {
     let a = start("a", &[]).await;
     let table = a.open::<Table<String, u32>>(Definition::declared("t", ordered())).await.unwrap();
-    // Other programs open the table with other types while it is empty.
-    let numbers = a.open::<Table<u8, u32>>(Definition::declared("t", ordered())).await.unwrap();
-    let flags = a.open::<Table<String, bool>>(Definition::declared("t", ordered())).await.unwrap();
+    // Other programs open the table while it is empty, with types whose shape tells nothing.
+    let numbers: Table<Option<u8>, u32> =
+        a.open(Definition::declared("t", ordered())).await.unwrap();
+    let flags: Table<String, Option<bool>> =
+        a.open(Definition::declared("t", ordered())).await.unwrap();
     table.insert("b", &7).await.unwrap();
-    numbers.insert(&200, &7).await.unwrap();
-    flags.insert("a", &true).await.unwrap();
+    numbers.insert(&Some(200), &7).await.unwrap();
+    flags.insert("a", &Some(true)).await.unwrap();
     let read: Vec<_> = table.iter().collect();
     let good: Vec<_> = read.iter().filter_map(|item| item.as_ref().ok()).collect();
     assert_eq!((read.len(), good), (3, vec![&("b".to_owned(), 7)]));

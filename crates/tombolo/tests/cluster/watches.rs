@@ -425,7 +425,7 @@ async fn a_watch_ends_with_its_node() {
 async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
     let node = start("n1", &[]).await;
     let table = node.open::<Table<u32, String>>("t").await.unwrap();
-    let flags = node.open::<Table<u32, bool>>("t").await.unwrap();
+    let flags = node.open::<Table<u32, Option<bool>>>("t").await.unwrap();
     let mut watch = table.watch();
     let mut one = table.watch_key(&2).unwrap();
     for watch in [&mut watch, &mut one] {
@@ -435,7 +435,7 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
     let told = WatchEvent::Insert { key: 1, value: "a".to_owned(), expires: None };
     assert_eq!(watch.next().await.unwrap().unwrap(), told);
     let cursor = watch.cursor();
-    flags.insert(&1, &true).await.unwrap();
+    flags.insert(&1, &Some(true)).await.unwrap();
     table.insert(&2, &"b".to_owned()).await.unwrap();
     assert!(watch.next().await.unwrap().is_err());
     let told = WatchEvent::Insert { key: 2, value: "b".to_owned(), expires: None };

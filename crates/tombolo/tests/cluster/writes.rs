@@ -199,7 +199,7 @@ async fn typed_tables_read_what_was_written_and_name_what_is_not_theirs() {
     let b = start("b", &[&a]).await;
     let here = a.open::<Table<String, (u32, bool)>>("typed").await.unwrap();
     let there = b.open::<Table<String, (u32, bool)>>("typed").await.unwrap();
-    let wrong = b.open::<Table<String, String>>("typed").await.unwrap();
+    let wrong = b.open::<Table<String, Vec<String>>>("typed").await.unwrap();
     let keys: Vec<String> = (0..50).map(|n| format!("key {n}")).collect();
     let values: Vec<(u32, bool)> = (0..50).map(|n| (n, n % 2 == 0)).collect();
     here.insert_many(keys.iter().zip(&values)).await.unwrap();
