@@ -136,10 +136,10 @@ impl Feed {
         if self.open.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
-            let is_of_ended = |it: &Entry| replica.hides_lease(it.as_ref().owner());
-            // The end of a lease is told once, when its records are hidden.
+            let is_told = |it: &Entry| replica.hides(it.as_ref().owner()) || after.contains(it);
+            // The end of a lease or a process is told once, when its records are hidden.
             let was_told = self.follow_expiries(key, before, after, replica)
-                || !self.is_turning() && before.iter().all(is_of_ended);
+                || !self.is_turning() && before.iter().all(is_told);
             // Each node sweeps for itself, so an expired value may still lie beside the next one.
             if !was_told || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));

@@ -112,9 +112,9 @@ impl<S: Store> Replica<S> {
         !self.owners.leases.is_empty()
     }
 
-    /// Returns true if `owner` is a lease whose records are hidden.
-    pub fn hides_lease(&self, owner: Incarnation) -> bool {
-        LeaseId::of_owner(owner).is_some() && self.owners.hides(owner)
+    /// Returns true if the records of `owner` are hidden.
+    pub fn hides(&self, owner: Incarnation) -> bool {
+        self.owners.hides(owner)
     }
 
     /// Returns true if the last change was that of a grant or a term.

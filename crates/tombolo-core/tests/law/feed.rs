@@ -84,6 +84,21 @@ fn a_value_that_another_owner_has_too_is_not_shown_anew() {
 }
 
 #[test]
+fn the_removal_of_a_record_that_was_told_as_hidden_is_no_change() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::hiding()));
+    here.table.set_owners(Some([ORIGINS[0]].into()));
+    for key in [b"alone", b"other"] {
+        here.take_in(&there.write(NOW, key, put(b"theirs")).unwrap());
+    }
+    here.write(NOW, b"other", put(b"mine"));
+    let head = here.table.watch();
+    for key in [b"alone", b"other"] {
+        here.take_in(&there.write(NOW, key, Change::Delete).unwrap());
+    }
+    assert_eq!(told(&here, head), []);
+}
+
+#[test]
 fn the_end_of_an_expired_value_is_told_as_its_delete() {
     for setup in [Setup::last_writer_wins(), Setup::siblings()] {
         let mut here = Replica::new(ORIGINS[0], &setup);

@@ -2,9 +2,11 @@
 //!
 //! Every node runs them for itself, so they must give the same result everywhere. They run in an
 //! environment without data, clocks and addresses (`pure.lua`), with fresh variables for each call.
-//! Their budget is counted, not timed: a slow node must not decide otherwise.
+//! Their budget is counted: a slow node must not decide otherwise. A clock ends only what no count
+//! can see, and that leaves the key undecided.
 
 use mlua::Value;
+use std::time::Duration;
 
 use super::compiler::Text;
 use super::engine::{Purpose, with_engine};
@@ -17,6 +19,10 @@ const WORK: [u64; 2] = [1_000_000, 200];
 /// Bytes that a call may allocate, and for each byte of its input. No garbage is collected
 /// meanwhile.
 const MEMORY: [usize; 2] = [32 << 20, 32];
+
+/// Nanoseconds of processor time of a call, and for each byte of its input. That is far more than
+/// [`WORK`] takes, unless single instructions are slow, as `tonumber` is for megabytes of digits.
+const TIME: [u64; 2] = [1_000_000_000, 10_000];
 
 /// Most bytes of a key and its values.
 const LARGEST: usize = 4 << 20;
@@ -44,8 +50,9 @@ pub fn decide(
     }
     let text = Text { source: library, text_of: None, is_library: true };
     let budget = (WORK[0] + WORK[1] * input as u64, MEMORY[0] + MEMORY[1] * input);
+    let time = Duration::from_nanos(TIME[0] + TIME[1] * input as u64);
     let call = || {
-        let limits = Limits::for_conflict();
+        let limits = Limits::for_conflict(time);
         let called = with_engine(Purpose::Conflicts, &limits, library.len(), |engine| {
             let (succeeded, result) = engine.run_pure(text, function, key, values, budget)?;
             Ok(if succeeded { outcome(&result) } else { Err(failed(&failure_text(&result).0)) })
@@ -116,6 +123,7 @@ mod tests {
             ("return tostring(os.clock())", "cannot use os.clock"),
             ("for _ in pairs({[{}] = 1}) do end", "whose keys are of the type table"),
             ("while true do pcall(function() while true do end end) end", "used up its budget"),
+            ("local s = ('1'):rep(2^21) for _ = 1, 1e5 do tonumber(s) end", "processor time"),
             ("local s = 'x' while true do s = s .. s end", "memory"),
             ("return ('a'):rep(1e4):find(('a-'):rep(30) .. 'b')", "used up its budget"),
         ];

@@ -61,6 +61,8 @@ pub(super) enum Stop {
     Stack,
     /// A conflict function has done all the work that it may.
     Spent,
+    /// A conflict function has taken far more time than its work explains.
+    Overdue,
     /// Lua has used up its memory, and another run gets more.
     Outgrown,
 }
@@ -73,6 +75,7 @@ impl Stop {
             Stop::Killed => "Script killed by user with SCRIPT KILL.",
             Stop::Stack => "stack overflow",
             Stop::Spent => "it has used up its budget of instructions",
+            Stop::Overdue => "it has used up its budget of processor time",
             Stop::Outgrown => NO_MEMORY,
         }
     }
@@ -99,7 +102,7 @@ pub struct Limits<'a> {
     /// Address of the top of the stack at the start of the run.
     stack_base: Cell<usize>,
     stop: Cell<Option<Stop>>,
-    /// Units of work that are left, for a function that no clock limits.
+    /// Units of work that are left, for a conflict function.
     work: Cell<Option<u64>>,
 }
 
@@ -139,8 +142,8 @@ impl<'a> Limits<'a> {
     }
 
     /// The limits of a conflict function, which has one run.
-    pub(super) fn for_conflict() -> Limits<'static> {
-        Limits { run: Cell::new(GRANTS.len() - 1), ..Limits::new(None, None, &|| false) }
+    pub(super) fn for_conflict(time: Duration) -> Limits<'static> {
+        Limits { run: Cell::new(GRANTS.len() - 1), ..Limits::new(None, Some(time), &|| false) }
     }
 
     /// The meter, if it allows only short work.
@@ -221,7 +224,8 @@ impl<'a> Limits<'a> {
         }
         if let Some(left) = self.work.get() {
             self.work.set(Some(left.saturating_sub(units)));
-            return (units > left).then_some(Stop::Spent);
+            let is_overdue = self.is_look_due() && self.time < Some(self.used_time());
+            return (units > left).then_some(Stop::Spent).or(is_overdue.then_some(Stop::Overdue));
         }
         let is_due = self.time.is_some() && self.is_look_due();
         if let Some(meter) = self.short() {

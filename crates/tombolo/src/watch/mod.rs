@@ -46,8 +46,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
         /// Expiry; `None` if the value does not expire.
         expires: Option<SystemTime>,
     },
-    /// The key no longer has a value: it was deleted, or expired some seconds ago. This also comes
-    /// for a value that was [`Hidden`](WatchEvent::Hidden) before.
+    /// The key no longer has a value: it was deleted, or expired some seconds ago. This may also
+    /// come for a value that was [`Hidden`](WatchEvent::Hidden) before.
     Delete {
         /// The key.
         key: K,

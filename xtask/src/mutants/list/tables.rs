@@ -272,6 +272,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "false",
     },
     Mutant {
+        name: "watch: the removal of a hidden record is told again",
+        seeds: 0,
+        file: "feed.rs",
+        right: "!self.is_turning() && before.iter().all(is_told)",
+        wrong: "before.is_empty()",
+    },
+    Mutant {
         name: "watch: a cursor that is too old goes on",
         seeds: 0,
         file: "feed.rs",
