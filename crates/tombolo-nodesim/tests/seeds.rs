@@ -1,6 +1,7 @@
 //! A few seeds, and the proof that a seed decides everything.
 
 use std::process::Command;
+use std::thread;
 
 /// Short runs of three nodes: cuts, power cuts, freezes and changes of tables.
 const SEEDS: [u64; 2] = [14, 154];
@@ -19,7 +20,9 @@ fn digest(seed: u64) -> String {
 
 #[test]
 fn the_same_seed_gives_the_same_bytes_on_every_socket_and_disk() {
-    let digests = SEEDS.map(|seed| [digest(seed), digest(seed)]);
+    // Both runs of a seed share the time, or a busy machine would end the test.
+    let twice = |seed| [(); 2].map(|()| thread::spawn(move || digest(seed)));
+    let digests = SEEDS.map(|seed| twice(seed).map(|run| run.join().unwrap()));
     for (seed, [first, second]) in SEEDS.iter().zip(&digests) {
         assert_eq!(first, second, "seed {seed}");
     }
