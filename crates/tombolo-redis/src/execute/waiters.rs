@@ -28,8 +28,8 @@ const TERM: Duration = Duration::from_secs(3 * Errand::RENEWAL.as_secs());
 pub enum Errand {
     /// Keeps a ticket in the `line` of some `keys` of a table, or puts it there again.
     Renew { table: u64, ticket: Ticket, keys: Vec<Vec<u8>>, line: Vec<u8> },
-    /// Makes the writers of `key` wait for a move, for `term` at most.
-    Hold { table: u64, ticket: Ticket, key: Vec<u8>, term: Duration },
+    /// Makes the writers of `key` wait for a move, or go on waiting, for [`Errand::HOLD`].
+    Hold { table: u64, ticket: Ticket, key: Vec<u8> },
     /// Ends the ticket with this id.
     Leave(u64),
 }
@@ -40,6 +40,9 @@ impl Errand {
 
     /// Time between two renewals of a ticket.
     pub const RENEWAL: Duration = Duration::from_secs(10);
+
+    /// Time after which a hold ends unless it is renewed.
+    pub const HOLD: Duration = Duration::from_secs(2);
 
     /// The answer to a hold of a key that another move has.
     pub const BUSY: &[u8] = b"busy";
@@ -99,8 +102,9 @@ impl Waiters {
             Ok(Errand::Renew { table, ticket, keys, line }) => {
                 self.join(table, ticket, keys, line, now);
             }
-            Ok(Errand::Hold { table, ticket, key, term }) => {
-                let place = Place { ticket, table, keys: vec![key], line: None, until: now + term };
+            Ok(Errand::Hold { table, ticket, key }) => {
+                let until = now + Errand::HOLD;
+                let place = Place { ticket, table, keys: vec![key], line: None, until };
                 if !self.change(|state| state.hold(place, now)) {
                     return Errand::BUSY.to_vec();
                 }
@@ -212,6 +216,7 @@ impl State {
     /// Returns false, and does nothing, if another move holds the key.
     fn hold(&mut self, place: Place, now: SystemTime) -> bool {
         let key = self.key(place.table, &place.keys[0]);
+        let key = key.filter(|key| key.holder != Some(place.ticket.id));
         if key.is_some_and(|key| self.is_held(key, now)) {
             return false;
         }
@@ -262,5 +267,26 @@ impl State {
         if all.is_empty() {
             self.tables.remove(&table);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Errand, Ticket, UNIX_EPOCH, Waiters};
+
+    #[test]
+    fn a_key_is_held_for_as_long_as_its_move_renews_the_hold() {
+        let waiters = Waiters::default();
+        let at = |halves: u32| UNIX_EPOCH + halves * Errand::HOLD / 2;
+        let holds = |id, halves| {
+            let ticket = Ticket { rank: None, node: 1, id };
+            let hold = Errand::Hold { table: 0, ticket, key: b"k".to_vec() };
+            waiters.run(&hold.encode(), at(halves)) != Errand::BUSY
+        };
+        for halves in 0..10 {
+            assert!(holds(1, halves) && !holds(2, halves));
+            assert!(waiters.ahead((0, b"k"), None, at(halves + 1)).is_none());
+        }
+        assert!(holds(2, 11), "the first mover has fallen silent");
     }
 }

@@ -30,17 +30,29 @@ impl Place {
         Place { table, ticket: Some(ticket) }
     }
 
-    /// Makes the other writers of `key` wait, for `term` at most. `None` if another move holds it.
+    /// Makes the other writers of `key` wait. `None` if another move holds it.
     pub(super) async fn hold(
         table: RawTable,
         ticket: Ticket,
         key: &[u8],
-        term: Duration,
     ) -> Result<Option<Place>, WriteError> {
-        let number = Manners::number_of(table.name());
         let place = Place::new(table, ticket);
-        let hold = Errand::Hold { table: number, ticket, key: key.to_vec(), term };
-        Ok(run(&place.table, &hold).await?.then_some(place))
+        Ok(place.ask_to_hold(key).await?.then_some(place))
+    }
+
+    /// Keeps the other writers of `key` waiting, however long the move takes.
+    pub(super) async fn keep_holding(&self, key: &[u8]) -> Infallible {
+        loop {
+            tokio::time::sleep(Errand::HOLD / 4).await;
+            // Without the hold, the move still deletes only what it has copied.
+            let _ = self.ask_to_hold(key).await;
+        }
+    }
+
+    async fn ask_to_hold(&self, key: &[u8]) -> Result<bool, WriteError> {
+        let Some(ticket) = self.ticket else { return Ok(false) };
+        let table = Manners::number_of(self.table.name());
+        run(&self.table, &Errand::Hold { table, ticket, key: key.to_vec() }).await
     }
 
     /// Keeps the ticket in the `line` of some keys.

@@ -5,9 +5,11 @@
 //! changed. That delete decides between rivals: the loser takes its copy back, and begins again.
 //! A copy may be consumed before that, so a move makes the other writers of the key wait.
 
+use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tombolo::raw::RawTable;
 use tombolo::{Kind, Refused, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure, Reply, parse_i64};
@@ -21,12 +23,6 @@ use crate::resp::session::Session;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
 const ATTEMPTS: usize = 64;
-
-/// The time for which a move holds its key, besides four times that of its last attempt.
-const HOLD: Duration = Duration::from_secs(2);
-
-/// The longest time for which it does.
-const LONGEST_HOLD: Duration = Duration::from_secs(60);
 
 /// A value in the form of DUMP, with its expiry in milliseconds since the Unix epoch or 0.
 #[derive(PartialEq)]
@@ -75,23 +71,31 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
         let text = "WRONGTYPE the other database is kind=bag, is typed or has fragments";
         return Err(Failure::other(text));
     }
-    let mut term = HOLD;
+    let held = if transfer.moves { hold(session, from).await? } else { None };
+    let mut holding = pin!(async {
+        match &held {
+            Some(place) => place.keep_holding(from).await,
+            None => pending().await,
+        }
+    });
     for _ in 0..ATTEMPTS {
-        let _held = if transfer.moves { hold(session, from, term).await? } else { None };
-        let began = Instant::now();
-        if let Some(is_done) = attempt(session, &there, [from, to], &transfer).await? {
+        let ended = tokio::select! {
+            biased;
+            ended = attempt(session, &there, [from, to], &transfer) => ended?,
+            never = &mut holding => match never {},
+        };
+        if let Some(is_done) = ended {
             reply.integer(is_done.into());
             return Ok(());
         }
-        term = LONGEST_HOLD.min(HOLD + 4 * began.elapsed());
     }
     Err(Failure::other("TRYAGAIN other clients keep changing the key; it was not moved"))
 }
 
-/// Makes the other writers of a key wait for `term` at most, once no other move does so.
-async fn hold(session: &Session, key: &[u8], term: Duration) -> Result<Option<Place>, Failure> {
+/// Makes the other writers of a key wait, once no other move does so.
+async fn hold(session: &Session, key: &[u8]) -> Result<Option<Place>, Failure> {
     while let Some(ticket) = session.new_ticket() {
-        let held = Place::hold(session.table.clone(), ticket, key, term).await;
+        let held = Place::hold(session.table.clone(), ticket, key).await;
         let refusal =
             |_| Failure::other("TRYAGAIN the cluster has not answered; the key was not moved");
         match held.map_err(refusal)? {
