@@ -51,7 +51,8 @@ impl<'a> Before<'a> {
         let last: BTreeMap<_, _> = own.iter().zip(0..).map(|(it, place)| (it.key, place)).collect();
         for (&Announcement { class, name, key }, place) in own.iter().zip(0..) {
             let Some(state) = self.0.get_mut(key) else { continue };
-            let after = held(at, key);
+            let was_a_string = own[last[key]].name == "expired";
+            let after = if was_a_string { Some(None) } else { held(at, key) };
             let name = match (name, announces) {
                 ("restore", Announces::Move) => "move_to",
                 ("del", Announces::Move) => "move_from",

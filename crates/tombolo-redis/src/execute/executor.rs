@@ -280,9 +280,10 @@ impl<'e> Executor<'e> {
                 });
                 with_supply.collect()
             });
-            if let Some((line, is_ample)) =
-                owed.iter().find(|(name, _)| takes_all || Some(&name[..]) == line)
-            {
+            // A command that names no group takes the entries of all groups.
+            let takes =
+                |name: &[u8]| takes_all || line.is_some_and(|it| it.is_empty() || it == name);
+            if let Some((line, is_ample)) = owed.iter().find(|(name, _)| takes(name)) {
                 waiters.await_first((table, key), line, at.now());
                 let may_join = ticket.is_some_and(|it| it.rank.is_some() || !is_ample);
                 return if may_join { Ok(false) } else { Err(Failure::Behind) };

@@ -70,6 +70,54 @@ fn only_a_transaction_takes_its_own_push_from_a_waiter() {
 }
 
 #[test]
+fn an_entry_is_not_removed_before_a_waiting_consumer_has_had_it() {
+    in_both_kinds(|servers| {
+        let mut producer = servers[0].connect();
+        producer.ask("xgroup create s g 0 mkstream", "+OK|");
+        for (id, removal) in [(1, "xdel s 1"), (2, "xtrim s maxlen 0"), (3, "xdelex s ids 1 3")] {
+            let mut consumer = blocked(&servers[2], "xreadgroup group g c block 0 streams s >");
+            producer.send(format!("xadd s {id} f v\r\n{removal}\r\n"));
+            assert_eq!(consumer.reply()[0][1][0], json!([format!("{id}-0"), ["f", "v"]]));
+            (0..2).for_each(|_| _ = producer.reply());
+            producer.ask("xlen s", ":0|");
+        }
+    });
+}
+
+#[test]
+fn keys_that_are_set_together_with_a_past_expiry_are_told_to_expire() {
+    in_both_kinds(|servers| {
+        let [mut client, mut subscriber] = [1, 2].map(|node| servers[node].connect());
+        client.ask("config set notify-keyspace-events KA", "+OK|");
+        subscriber.call("subscribe __keyspace@0__:a");
+        for line in ["msetex 1 a 1 pxat 1", "sadd a 1", "msetex 1 a 1 pxat 1", "incr a"] {
+            client.call(line);
+        }
+        for event in "expire set expired sadd expire set expired incrby".split(' ') {
+            assert_eq!(subscriber.reply()[2], event);
+        }
+    });
+}
+
+#[test]
+fn a_new_score_of_negative_zero_is_answered_with_its_sign() {
+    let (_server, mut client) = server();
+    client.ask("zincrby z -0 a", "$2|-0|");
+    client.ask("zadd z incr -0 b", "$2|-0|");
+    client.ask("zincrby z -0 a", "$1|0|");
+}
+
+#[test]
+fn a_message_that_redis_has_named_by_its_content_is_known_after_a_restore() {
+    // Redis 8.8, after `XADD s IDMPAUTO p * a 1 bb 22`.
+    let name = b"\xe0\xb4\xf3gC\xbc\x93\x00NM\xca\xaa\xa5A\"\x1a";
+    let (_server, mut client) = server();
+    client.command(&[b"xadd", b"s", b"idmp", b"p", name, b"*", b"a", b"1", b"bb", b"22"]);
+    let id = client.reply();
+    assert_eq!(client.call("xadd s idmpauto p * bb 22 a 1"), id);
+}
+
+#[test]
 fn the_waiters_of_a_node_that_is_gone_keep_no_element() {
     let [first, second, third] = trio();
     let _gone = [(); 3].map(|()| blocked(&third, "blpop jobs 0"));

@@ -108,7 +108,8 @@ pub(crate) fn zadd(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) 
         new += usize::from(before.is_none());
         changed += usize::from(before.is_some_and(|before| before != after));
         if options.increment {
-            result = Some(set.add(name, score)?);
+            let sum = set.add(name, score)?;
+            result = Some(before.map_or(score, |_| sum));
         } else if !is_plain {
             set.insert(name, after)?;
         }
@@ -134,7 +135,8 @@ pub(super) fn zincrby(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Repl
     if before != Some(after) {
         at.announce(b'z', "zincr", args.at(1));
     }
-    reply.double(after);
+    // The reply for a new member keeps the sign of a zero, although the set does not.
+    reply.double(before.map_or(by, |_| after));
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use tombolo_data::{Message, Remembering, Transaction};
-use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::ids::{existing, is, parse_id};
 use crate::{
@@ -40,14 +40,24 @@ impl<'a> Naming<'a> {
     }
 
     /// Returns the name of the message with these fields. Their order makes no difference.
+    ///
+    /// Dumps have the names, so this is the one that Redis computes on x86-64.
     pub(super) fn name<'f>(self, mut fields: impl Iterator<Item = &'f [u8]>) -> Cow<'a, [u8]> {
         self.name.map(Cow::Borrowed).unwrap_or_else(|| {
-            let pairs = std::iter::from_fn(|| fields.next().zip(fields.next()));
-            let hashes = pairs.map(|(name, value)| {
-                let name = xxh3_128(name);
-                xxh3_128_with_seed(value, name as u64).wrapping_add(name)
-            });
-            hashes.fold(0, u128::wrapping_add).to_be_bytes().to_vec().into()
+            let mut sums = [0_u64; 2];
+            let mut xors = [0_u64; 2];
+            while let Some((name, value)) = fields.next().zip(fields.next()) {
+                let mut hasher = Xxh3Default::new();
+                let length = (name.len() as u64).to_le_bytes();
+                [name, &length, value].into_iter().for_each(|part| hasher.update(part));
+                let hash = hasher.digest128();
+                for (half, bits) in [hash as u64, (hash >> 64) as u64].into_iter().enumerate() {
+                    sums[half] = sums[half].wrapping_add(bits);
+                    xors[half] ^= bits;
+                }
+            }
+            let halves = [0, 1].map(|half| sums[half] ^ xors[1 - half].rotate_left(1));
+            halves.map(u64::to_le_bytes).concat().into()
         })
     }
 }

@@ -1,5 +1,6 @@
 //! SET and the other commands that replace strings.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -215,7 +216,7 @@ fn put_pairs(
     words: Range<usize>,
     options: Options<'_>,
 ) -> Done {
-    for place in words.step_by(2) {
+    for place in words.clone().step_by(2) {
         let key = args.at(place);
         put(at, key, args.at(place + 1), options)?;
         // Redis has the other order for SET.
@@ -223,6 +224,11 @@ fn put_pairs(
             at.announce(b'g', "expire", key);
         }
         at.announce(b'$', "set", key);
+    }
+    // Unlike SET, Redis stores these values although their time is over.
+    if options.expires.is_some_and(|deadline| deadline <= at.now()) {
+        let keys: BTreeSet<_> = words.step_by(2).map(|place| args.at(place)).collect();
+        keys.into_iter().for_each(|key| at.announce(b'x', "expired", key));
     }
     Ok(())
 }
