@@ -538,7 +538,8 @@ pub struct DeclaredArgs {
     #[serde(rename = "ttl_ms")]
     pub ttl: Option<u64>,
     /// Node that executes a write: eventual for the one that is asked, ordered for the leader,
-    /// strict for the leader of a majority that has it on disk. Only a new table can be strict.
+    /// zonal for the leader of its site, strict for the leader of a majority that has it on disk.
+    /// Only a new table can be strict.
     #[arg(long, value_name = "LEVEL", value_parser = word::<tombolo::Consistency>)]
     pub consistency: Option<String>,
     /// Bytes that the records may take on each node: 100MB, 2GiB, or none.

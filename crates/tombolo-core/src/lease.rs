@@ -17,6 +17,10 @@ pub struct Duty {
     pub serves: bool,
     /// The place of this node on the way of the leader's ops; `None` unless another node leads.
     pub relay: Option<Relay>,
+    /// The peers that follow the leader through this node, which passes ops on to them.
+    pub children: Vec<Incarnation>,
+    /// The leaders of other sites. No other far peer gets this node's ops (rule 21).
+    pub far_leaders: Vec<Incarnation>,
 }
 
 /// The way of the leader's ops through a node.
@@ -26,8 +30,6 @@ pub struct Relay {
     pub leader: Incarnation,
     /// The peer from which they come: the leader, or a node that is nearer to it.
     pub parent: Incarnation,
-    /// The peers to which they are passed on.
-    pub children: Vec<Incarnation>,
 }
 
 /// The result of a request at the leader.
@@ -75,5 +77,6 @@ pub(crate) fn early_result<S: Store>(
         return Some(Served::Reply(Reply::Uncertain));
     }
     let lacks_earlier = content.replica().origins().seen(asker) < request.after;
-    lacks_earlier.then_some(Served::Reply(Reply::Again))
+    // The asker's site has a leader of its own, since the table was altered.
+    (lacks_earlier || peers.far().contains(&asker)).then_some(Served::Reply(Reply::Again))
 }

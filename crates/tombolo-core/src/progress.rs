@@ -4,8 +4,10 @@ use crate::clock::Dot;
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::Store;
-use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
+
+/// Number of origins for which a link remembers the ops that were passed on.
+const MOST_RELAYED: usize = 64;
 
 /// The linked peers of one table.
 #[derive(Default, Debug)]
@@ -16,6 +18,8 @@ pub struct Peers {
     early: BTreeMap<Incarnation, Progress>,
     /// Peers that no writer waits for, because they are silent or their links keep breaking.
     doubted: BTreeSet<Incarnation>,
+    /// Peers in other sites, if the table is zonal (rule 21).
+    far: BTreeSet<Incarnation>,
 }
 
 impl Peers {
@@ -105,7 +109,7 @@ impl Peers {
             // The sync may have filled the gap before ops that came in.
             let reach = progress.join_prefix(replica.origins().seen(*peer));
             replica.advance(*peer, reach);
-            if let Some((origin, relayed)) = progress.relayed.as_deref_mut() {
+            for (origin, relayed) in &mut progress.relayed {
                 let reach = relayed.join_prefix(replica.origins().seen(*origin));
                 replica.advance(*origin, reach);
             }
@@ -123,9 +127,19 @@ impl Peers {
         self.doubted = peers;
     }
 
+    /// Sets the peers in other sites of a zonal table.
+    pub fn set_far(&mut self, peers: BTreeSet<Incarnation>) {
+        self.far = peers;
+    }
+
+    /// The peers in other sites of a zonal table.
+    pub fn far(&self) -> &BTreeSet<Incarnation> {
+        &self.far
+    }
+
     /// Returns true if writers wait for `peer` when it is linked.
     pub fn is_awaited(&self, peer: Incarnation) -> bool {
-        !self.doubted.contains(&peer)
+        !self.doubted.contains(&peer) && !self.far.contains(&peer)
     }
 
     /// The last op that is acknowledged by every peer for which writers wait. `None` if there is no
@@ -151,8 +165,8 @@ pub struct Progress {
     /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
     /// start.
     arrivals: Option<Arrivals>,
-    /// The leader whose ops the peer passed on last (rule 12), and those that arrived.
-    relayed: Option<Box<(Incarnation, Progress)>>,
+    /// The origins whose ops the peer has passed on (rules 12 and 21), and those that arrived.
+    relayed: BTreeMap<Incarnation, Progress>,
 }
 
 /// The peer's ops that arrived on this link, as one interval of sequence numbers (rule 3).
@@ -180,13 +194,16 @@ impl Progress {
         if origin == peer {
             return self;
         }
-        self.relayed.take_if(|relayed| relayed.0 != origin);
-        &mut self.relayed.get_or_insert_with(|| Box::new((origin, Progress::default()))).1
+        // Nothing but a sync is lost with an interval.
+        if self.relayed.len() >= MOST_RELAYED && !self.relayed.contains_key(&origin) {
+            self.relayed.clear();
+        }
+        self.relayed.entry(origin).or_default()
     }
 
-    /// Returns true if the peer has passed on ops of `origin`, and of no other leader since.
+    /// Returns true if the peer has passed on ops of `origin`.
     pub(crate) fn relays(&self, origin: Incarnation) -> bool {
-        self.relayed.as_ref().is_some_and(|relayed| relayed.0 == origin)
+        self.relayed.contains_key(&origin)
     }
 
     /// Our last op that the peer has acknowledged, or that predates the link and needs no

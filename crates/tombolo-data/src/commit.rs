@@ -123,7 +123,8 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             is_proposal: false,
             asks: false,
             members: self.table.roster().members,
-            has_all_members: rules.is_strict || !self.table.lacks_members(),
+            leads_all: rules.is_strict
+                || !self.table.lacks_members() && !self.table.has_far_peers(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
             has_level_16,
             needs_level_16: false,

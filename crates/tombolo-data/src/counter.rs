@@ -103,7 +103,7 @@ impl Transaction<'_> {
     /// Returns true if an increment may stand although it has missed its result in the last place.
     /// Setting the number instead could lose the increments of another island that does the same.
     pub(crate) fn may_be_inexact(&self) -> bool {
-        !self.start.has_level_16 || !self.start.has_all_members
+        !self.start.has_level_16 || !self.start.leads_all
     }
 
     /// Returns true if an increment may stand that has led to `digits`, and was to lead to `sum`.

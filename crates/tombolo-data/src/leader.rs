@@ -51,12 +51,16 @@ impl<S: Store> Writer<'_, '_, S> {
     pub fn has_missed(&self, call: &Call<'_>) -> bool {
         let condition = &call.condition;
         let me = self.origin();
-        // Only in an ordered table does the leader make all writes, and remember its latest ones.
+        // Only in an ordered table does the leader have all writes, and remember the latest ones.
         let Some(checked) = condition.checked(me).filter(|_| self.keyspace.rules.is_ordered) else {
             return false;
         };
-        let is_unchecked = |(origin, seq)| origin != me && condition.checked(origin) < Some(seq);
-        self.table.seen().iter().any(is_unchecked)
+        let is_spared = |(origin, seq)| {
+            let checked = condition.checked(origin).unwrap_or(0);
+            origin == me
+                || self.keyspace.foreign.spares(condition.keys(), Dot { origin, seq }, checked)
+        };
+        !self.table.seen().iter().all(is_spared)
             || !self.keyspace.recent.spares(condition.keys(), checked)
     }
 
@@ -166,8 +170,9 @@ impl<S: Store> Writer<'_, '_, S> {
     /// key that `is_spared`. Returns false if it has found none.
     pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let usual = self.table.limits();
-        // In an eventual table, members from just before the deadline may be on their way.
-        let max_drift = if self.keyspace.rules.is_ordered { 0 } else { usual.max_drift };
+        // From other writers, members from just before the deadline may be on their way.
+        let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_far_peers();
+        let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // The node measures its memory only now and then. The writes until then need leftovers too.
         let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
         let due = Millis(self.now.0.saturating_sub(max_drift));

@@ -35,7 +35,7 @@ pub struct Start {
     /// Number of members of the cluster, which sums record.
     pub(crate) members: u16,
     /// True if no other node can be writing as the leader, for all this node knows.
-    pub(crate) has_all_members: bool,
+    pub(crate) leads_all: bool,
     /// True if a former member may be writing as a leader, because it was forgotten.
     pub(crate) has_forgotten: bool,
     /// True if every node can read what level 16 of the protocol has added.
@@ -71,7 +71,7 @@ impl Start {
             is_proposal: false,
             asks: true,
             members: 0,
-            has_all_members: false,
+            leads_all: false,
             has_forgotten: false,
             has_level_16: false,
             needs_level_16: false,

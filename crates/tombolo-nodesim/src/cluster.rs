@@ -83,6 +83,11 @@ impl Node {
         &self.machine.name
     }
 
+    /// Returns the first part of the zone.
+    pub fn site(&self) -> &'static str {
+        self.zone.and_then(|zone| zone.split('/').next()).unwrap_or_default()
+    }
+
     /// Returns true if a process runs, and is not frozen.
     pub fn runs(&self) -> bool {
         self.machine.process().and_then(Process::stretch).is_some()

@@ -78,7 +78,7 @@ fn play(seed: u64, log: Option<Targets>) -> ! {
         mad_turmoil::rand::set_rng(tombolo_world::chance::fork());
         story::begin(log);
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
-        director::play()
+        director::play(seed)
     };
     thread::Builder::new().stack_size(STACK).spawn(run).expect("there is room for a thread");
     loop {

@@ -64,6 +64,26 @@ impl Plan {
         jumps.iter().any(|jump| self.actions.contains(jump))
     }
 
+    /// Returns the plan of a run in three sites that are far apart.
+    pub fn in_sites() -> Plan {
+        Plan {
+            nodes: 6,
+            disks: 6,
+            has_sentinels: true,
+            has_ballast: false,
+            clients: 4,
+            zones: Some(ZONES[1]),
+            is_old: false,
+            forget_after: Duration::from_secs(3_600),
+            tick: Duration::from_millis(5),
+            delay: Duration::from_millis(1),
+            flush: Duration::ZERO,
+            lasts: Duration::from_secs(one_of([30, 60, 90])),
+            actions: Vec::new(),
+            ..Plan::draw()
+        }
+    }
+
     pub fn draw() -> Plan {
         let is_about_tables = percent(30);
         let nodes = if is_about_tables { 3 } else { one_of([1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 7]) };

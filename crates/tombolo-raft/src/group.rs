@@ -67,10 +67,10 @@ pub struct Group {
 
 impl Group {
     /// Creates the part of the node `name`.
-    pub fn new(name: String, host: Arc<dyn Host>) -> Group {
+    pub fn new(name: String, has_zone: bool, host: Arc<dyn Host>) -> Group {
         Group {
             name,
-            network: Arc::new(Network::new(host)),
+            network: Arc::new(Network::new(host, has_zone)),
             replica: Mutex::default(),
             leader: watch::Sender::default(),
             followed: Mutex::default(),

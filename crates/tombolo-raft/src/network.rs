@@ -122,6 +122,8 @@ pub(crate) struct Peer {
 /// The other nodes, by their names.
 pub(crate) struct Network {
     pub(crate) host: Arc<dyn Host>,
+    /// True if this node has a zone.
+    pub(crate) has_zone: bool,
     pub(crate) peers: Mutex<BTreeMap<String, Peer>>,
     /// True while this node makes no calls, so that the others elect another leader.
     pub(crate) is_muted: AtomicBool,
@@ -129,9 +131,15 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(host: Arc<dyn Host>) -> Network {
+    pub(crate) fn new(host: Arc<dyn Host>, has_zone: bool) -> Network {
         // A late result for the process before this one must not pass for that of a new call.
-        Network { host, peers: Mutex::default(), is_muted: false.into(), calls: random().into() }
+        Network {
+            host,
+            has_zone,
+            peers: Mutex::default(),
+            is_muted: false.into(),
+            calls: random().into(),
+        }
     }
 
     pub(crate) fn send(&self, to: &str, message: &Message) {

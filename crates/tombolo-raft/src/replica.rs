@@ -7,6 +7,7 @@ use crate::log::Log;
 use crate::machine::Machine;
 use crate::network::{Call, Clients, Network, Return};
 use crate::rules::Charter;
+use crate::runtime::HEARTBEAT;
 use crate::snapshot::Snapshot;
 use crate::types::{LogId, Meta, Metrics, Seat, Types, Vote};
 use openraft::Instant as _;
@@ -20,6 +21,7 @@ use openraft::{
 use parking_lot::Mutex;
 use std::io;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 pub(crate) struct Replica {
     pub(crate) seat: Seat,
@@ -34,15 +36,22 @@ pub(crate) struct Replica {
     latest: Mutex<TokioInstant>,
 }
 
-/// Times are in milliseconds. A follower waits for the longer timeout and then for a random one, so
-/// a silent leader is replaced within about 1.4 s.
-fn config() -> Config {
+/// Returns the time for which a leader counts on the acknowledgement of a heartbeat. It must cover
+/// two round trips to a majority, which may be on other continents if the node has a zone.
+pub(crate) fn lease(has_zone: bool) -> Duration {
+    Duration::from_millis(if has_zone { 850 } else { 600 })
+}
+
+/// Times are in milliseconds. A follower waits for the lease and then for a random time, so a
+/// silent leader is replaced within about 1.4 s, or 1.9 s with zones.
+fn config(has_zone: bool) -> Config {
+    let lease = lease(has_zone).as_millis() as u64;
     Config {
-        heartbeat_interval: 150,
-        election_timeout_min: 400,
-        election_timeout_max: 600,
+        heartbeat_interval: HEARTBEAT.as_millis() as u64,
+        election_timeout_min: if has_zone { 450 } else { 400 },
+        election_timeout_max: lease,
         // A leader that is heard, and hears nobody, falls silent so that the others elect another.
-        quorum_loss_probe_interval: Some(1_200),
+        quorum_loss_probe_interval: Some(2 * lease),
         enable_pre_vote: Some(true),
         // A leader that has restarted must be elected again.
         enable_leader_restore: Some(false),
@@ -72,7 +81,7 @@ impl Replica {
             Ok((log, Machine::open(&host, dir)?))
         })
         .await?;
-        let config = Arc::new(config().validate().expect("the times are in order"));
+        let config = Arc::new(config(network.has_zone).validate().expect("the times are in order"));
         let clients = Clients(Arc::clone(network));
         let raft = Raft::new(seat, config, clients, log.clone(), machine.clone()).await;
         let raft = raft.map_err(io::Error::other)?;

@@ -7,6 +7,12 @@ use std::io;
 use std::time::Duration;
 use tombolo_platform::{random, task};
 
+/// Interval of a leader's heartbeats.
+pub(crate) const HEARTBEAT: Duration = Duration::from_millis(150);
+
+/// Time for which the answer to a heartbeat is awaited.
+const LONGEST_TRIP: Duration = Duration::from_millis(600);
+
 #[derive(Debug)]
 pub(crate) struct OnPlatform(TokioRuntime);
 
@@ -52,7 +58,8 @@ impl AsyncRuntime for OnPlatform {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(limit, future)
+        // `openraft` gives a heartbeat only its interval, which a long round trip exceeds.
+        TokioRuntime::timeout(if limit == HEARTBEAT { LONGEST_TRIP } else { limit }, future)
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>

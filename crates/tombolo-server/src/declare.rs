@@ -216,7 +216,7 @@ mod tests {
             (Field::Policy, "lww", "yield_island"),
             (Field::OwnerDown, "no", "keep or hide"),
             (Field::Merge, "Never", "auto or hold"),
-            (Field::Consistency, "quorum", "eventual, ordered or strict"),
+            (Field::Consistency, "quorum", "eventual, ordered, zonal or strict"),
             (Field::Evict, "lru", "allkeys-lru"),
         ];
         for (field, word, known) in cases {

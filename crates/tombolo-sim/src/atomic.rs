@@ -155,7 +155,8 @@ impl World {
             let me = &self.procs[process];
             let there = me.look(one.table, |t| {
                 let is_here = t.has_taken_in(one.dot);
-                (is_here, is_here && t.contacts().all(|(peer, _)| t.peer_has(peer, one.dot)))
+                let mut near = t.contacts().filter(|(peer, _)| !t.is_far(*peer));
+                (is_here, is_here && near.all(|(peer, _)| t.peer_has(peer, one.dot)))
             });
             match there {
                 Some((true, true)) => {}
@@ -207,11 +208,14 @@ impl World {
     /// the same new key in one island, the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
-    /// running process, the leader must know every write that any of them has.
+    /// running process, the leader must know every write that any of them has. In a zonal table
+    /// that holds for each site, and the writes that its clients have asked for.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = "an atomic operation is done once";
         let asked = &self.requests[&id];
-        let whole = self.alive().into_iter().filter(|other| *other != process).all(|other| {
+        let is_near = |other: &usize| !self.are_apart(process, *other, table);
+        let near: Vec<usize> = self.alive().into_iter().filter(is_near).collect();
+        let whole = near.iter().copied().filter(|other| *other != process).all(|other| {
             let both = self.network.up(process, other).zip(self.network.up(other, process));
             let carries = |at: usize, to: usize| {
                 let to = self.procs[to].incarnation;
@@ -244,7 +248,7 @@ impl World {
         if !whole {
             return Ok(());
         }
-        for other in self.requests.values().filter(|other| other.table == table) {
+        for other in self.requests.values().filter(|it| it.table == table && is_near(&it.process)) {
             let puts = matches!(
                 &other.operation,
                 Some(AtomicOp { key: of, edit: Edit::Put { .. }, .. }) if of == key
@@ -258,7 +262,7 @@ impl World {
                     log.is_some_and(|op| op.expires.is_none() && self.procs[at].holds(table, op))
                 };
                 let hidden = has(process, *dot);
-                if !hidden && self.alive().into_iter().any(|at| has(at, *dot) && live(at)) {
+                if !hidden && near.iter().any(|at| has(*at, *dot) && live(*at)) {
                     let text = format!("{by:?} expected nothing, and {dot:?} is there");
                     return Err(Violation { invariant, slots: slots(), text });
                 }

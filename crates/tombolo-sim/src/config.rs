@@ -27,6 +27,8 @@ const EVICTIONS: [Evict; 8] = [
 pub struct Config {
     /// Number of nodes.
     pub nodes: usize,
+    /// Number of sites, in which the nodes stand by turns.
+    pub sites: usize,
     /// Number of different keys. There are few, so that writes conflict often.
     pub keys: usize,
     /// The declaration of each table.
@@ -44,6 +46,8 @@ pub struct Config {
     pub forgetting: bool,
     /// Enables alterations of tables while clients write.
     pub altering: bool,
+    /// Enables alterations between ordered and zonal.
+    pub rescoping: bool,
     /// Enables atomic operations.
     pub serial: bool,
     /// Allows two processes with the same node name at the same time.
@@ -97,6 +101,7 @@ impl Config {
         let tables = 1 + usize::from(rng.chance(25));
         let config = Config {
             nodes: if crowd { 9 + rng.below(4) } else { [2, 3, 3, 3, 4, 4, 5][rng.below(7)] },
+            sites: 1,
             keys: 3 + rng.below(4),
             tables: (0..tables).map(|_| some_declaration(rng)).collect(),
             values: Vec::new(),
@@ -105,6 +110,7 @@ impl Config {
             expiry: rng.chance(50),
             forgetting: rng.chance(10),
             altering: rng.chance(20),
+            rescoping: false,
             serial: rng.chance(35),
             twins: rng.chance(8),
             short_losses: rng.chance(10),
@@ -190,6 +196,26 @@ impl Config {
         }
     }
 
+    /// Spreads the nodes over sites, and makes most tables zonal.
+    pub fn in_sites(mut self, rng: &mut Rng) -> Config {
+        self.sites = 2 + rng.below(2);
+        self.nodes = self.nodes.max(self.sites + rng.below(3));
+        self.rescoping = !self.calm && rng.chance(25);
+        for table in &mut self.tables {
+            let zonal =
+                Declaration { consistency: Consistency::Zonal, fragments: 1, ..table.clone() };
+            if zonal.check().is_ok() && rng.chance(90) {
+                *table = zonal;
+            }
+        }
+        self
+    }
+
+    /// Returns the site of a node.
+    pub fn site_of(&self, slot: usize) -> String {
+        if self.sites > 1 { format!("s{}", slot % self.sites) } else { String::new() }
+    }
+
     /// Draws the parameters of a schedule that tests a user's conflict function: one table with the
     /// user's values, and faults of the network and of processes.
     pub(crate) fn for_resolver(rng: &mut Rng, steps: usize, values: &[Vec<u8>]) -> Config {
@@ -210,6 +236,7 @@ impl Config {
     pub fn scripted(nodes: usize) -> Config {
         Config {
             nodes,
+            sites: 1,
             keys: 4,
             tables: vec![Declaration::default()],
             values: Vec::new(),
@@ -218,6 +245,7 @@ impl Config {
             expiry: false,
             forgetting: false,
             altering: false,
+            rescoping: false,
             serial: false,
             twins: false,
             short_losses: false,
@@ -254,8 +282,9 @@ impl Config {
     }
 
     /// Settings of each node. The intervals are about forty times shorter than in production.
-    pub fn settings(&self, id: NodeId, address: String) -> Settings {
+    pub fn settings(&self, id: NodeId, slot: usize) -> Settings {
         Settings {
+            site: self.site_of(slot),
             report_interval: 15,
             sync_interval: SYNC_INTERVAL,
             ask_timeout: 80,
@@ -270,7 +299,7 @@ impl Config {
             },
             max_drift: self.max_drift,
             clock_interval: 15,
-            ..Settings::new(id, address)
+            ..Settings::new(id, format!("n{slot}:1"))
         }
     }
 

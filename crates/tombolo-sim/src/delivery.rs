@@ -109,13 +109,11 @@ impl World {
         let mut replaces = Vec::new();
         match decode_frame(body, origin, &mut replaces).expect("a frame of ours") {
             Frame::Op { table, op } => {
-                self.arrive_ops(channel, table, &[op]);
-                self.pass_on(channel, table, origin, body);
+                self.arrive_ops(channel, table, &[op], body);
                 Delivered::Op(table)
             }
             Frame::Batch { table, ops } => {
-                self.arrive_ops(channel, table, &ops);
-                self.pass_on(channel, table, origin, body);
+                self.arrive_ops(channel, table, &ops, body);
                 Delivered::Op(table)
             }
             Frame::Message(message) => {
@@ -144,12 +142,16 @@ impl World {
         }
     }
 
-    /// Passes a frame of ops on to the nodes that follow their origin through its receiver.
-    fn pass_on(&mut self, channel: Channel, table: TableId, origin: Incarnation, frame: &[u8]) {
-        let from = self.procs[channel.from].incarnation;
-        let children = self.procs[channel.to].look(table, |t| t.relays(origin, from).to_vec());
-        for child in children.unwrap_or_default() {
-            let onward = Channel { from: channel.to, to: self.by_incarnation[&child], ..channel };
+    /// Passes a frame of ops on to the nodes that follow its receiver.
+    fn pass_on(
+        &mut self,
+        channel: Channel,
+        children: &[Incarnation],
+        origin: Incarnation,
+        frame: &[u8],
+    ) {
+        for child in children {
+            let onward = Channel { from: channel.to, to: self.by_incarnation[child], ..channel };
             if !self.is_suspended(onward.from, onward.to) {
                 self.network.push(onward, tombolo_wire::relayed_ops(origin, &[frame]).into());
             }
@@ -157,21 +159,29 @@ impl World {
     }
 
     /// Applies the ops of one frame.
-    fn arrive_ops(&mut self, channel: Channel, table: TableId, ops: &[OpRef<'_>]) {
+    fn arrive_ops(&mut self, channel: Channel, table: TableId, ops: &[OpRef<'_>], frame: &[u8]) {
         let from = self.procs[channel.from].incarnation;
         let slots = [self.procs[channel.to].slot, self.procs[channel.from].slot];
         self.trace.say(self.now, &slots, || format!("gets {ops:?}"));
         // Tables use the last time that was set, so set the time before each arrival.
         self.local(channel.to);
-        let taken = self.procs[channel.to].look(table, |t| {
-            let attached = t.is_attached(from);
+        let origin = ops[0].entry.dot.origin;
+        let taken = self.procs[channel.to].node.tables().write(table, |writer| {
+            let attached = writer.table.is_attached(from);
             let arrival = match ops {
-                [op] => t.take_in(from, op),
-                ops => t.take_in_batch(from, ops),
+                [op] => writer.table.take_in(from, op),
+                ops => writer.table.take_in_batch(from, ops),
             };
-            (attached, arrival)
+            if arrival == Arrival::InOrder {
+                ops.iter().for_each(|op| writer.keyspace.note_op(writer.table, op));
+            }
+            (attached, arrival, writer.table.relays(origin, from, arrival).to_vec())
         });
-        let Some((attached, arrival)) = taken else { return };
+        let Some(((attached, arrival, children), _)) = taken else { return };
+        if !children.is_empty() && self.are_far(channel.to, self.by_incarnation[&origin]) {
+            self.sight(Sight::FarOpPassedOn);
+        }
+        self.pass_on(channel, &children, origin, frame);
         if arrival == Arrival::Paused {
             self.sight(Sight::HeldBack);
         } else if attached {

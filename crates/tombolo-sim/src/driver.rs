@@ -29,7 +29,7 @@ impl World {
             started: self.steady().0 * 1000 + process as u64,
         };
         let incarnation = id.incarnation();
-        let settings = self.config.settings(id.clone(), format!("n{slot}:1"));
+        let settings = self.config.settings(id.clone(), slot);
         let tables = SimTables::new(incarnation, self.config.limits(), self.config.shipped_walks);
         tables.limit.set(self.config.sync_limit.filter(|_| !self.ending));
         let born = self.steady();
@@ -42,6 +42,7 @@ impl World {
             alive: true,
             writable: BTreeSet::new(),
             opened: BTreeSet::new(),
+            early_tables: BTreeSet::new(),
             fan_out: BTreeSet::new(),
             truth: BTreeMap::new(),
             discovered: false,
@@ -214,15 +215,21 @@ impl World {
     }
 
     fn opened(&mut self, process: usize, table: TableId) {
+        let is_late = !self.procs[process].early_tables.contains(&table);
+        let opens_in_site = is_late && self.is_zonal(process, table);
         self.procs[process].writable.insert(table);
         self.procs[process].opened.insert(table);
-        let alone = self.procs[process].look(table, |t| t.contacts().next().is_none());
+        // A new zonal table is filled only by its own site (rule 21).
+        let feeds = |peer: usize| !(opens_in_site && self.are_far(process, peer));
+        let alone = self.procs[process]
+            .look(table, |t| !t.contacts().any(|(peer, _)| feeds(self.by_incarnation[&peer])));
+        let opening = check_open(&self.procs[process], table, feeds);
         let truth = self.procs[process].truth.entry(table).or_default();
         truth.opened_alone = alone.expect("the table exists");
         self.trace.say(self.now, &[self.procs[process].slot], || {
             format!("may write {table:?}, alone {alone:?}")
         });
-        if let Err(violation) = check_open(&self.procs[process], table) {
+        if let Err(violation) = opening {
             self.found.get_or_insert(violation);
         }
     }
@@ -286,6 +293,9 @@ impl World {
         for (id, declaration, epochs) in tables.take_made() {
             self.oracle.logs.entry(id).or_default().declared(&declaration, &epochs);
             self.procs[process].may_hold |= declaration.holds();
+            if !self.procs[process].joined {
+                self.procs[process].early_tables.insert(id);
+            }
         }
     }
 }

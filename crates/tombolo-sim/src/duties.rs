@@ -108,7 +108,8 @@ impl World {
 
     /// Alters a table through one process. Returns true if the declaration changed.
     pub fn alter(&mut self, process: usize, name: &str, declaration: Declaration) -> bool {
-        let altered = self.procs[process].node.alter(name, declaration);
+        let now = self.steady();
+        let altered = self.procs[process].node.alter(now, name, declaration);
         let Ok(effects) = altered else { return false };
         // No effects means that the table already had this declaration.
         let done = !effects.is_empty();

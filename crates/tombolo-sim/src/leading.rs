@@ -27,9 +27,12 @@ impl World {
     /// Checks that every group of connected nodes has one leader for each ordered table.
     pub(crate) fn check_leaders(&self) -> Checked {
         for process in self.alive() {
-            let group = self.connected(process);
             for table in self.procs[process].writable.iter().copied() {
-                if !group.iter().all(|member| self.takes_part(*member, table)) {
+                let group = self.connected(process, table);
+                let is_zonal = self.is_zonal(process, table);
+                let agrees =
+                    |at: usize| self.takes_part(at, table) && self.is_zonal(at, table) == is_zonal;
+                if !group.iter().copied().all(agrees) {
                     continue;
                 }
                 let leads = |at: &&usize| self.procs[**at].look(table, |t| t.leads()) == Some(true);
@@ -45,14 +48,15 @@ impl World {
         Ok(())
     }
 
-    /// Returns the processes that `process` reaches by links, itself included.
-    fn connected(&self, process: usize) -> Vec<usize> {
+    /// Returns the processes that `process` reaches by links, itself included. For a zonal table,
+    /// only the links within its site count.
+    fn connected(&self, process: usize, table: TableId) -> Vec<usize> {
         let mut group = vec![process];
         let mut next = 0;
         while let Some(member) = group.get(next).copied() {
             next += 1;
             for peer in self.network.peers(member) {
-                if !group.contains(&peer) {
+                if !group.contains(&peer) && !self.are_apart(process, peer, table) {
                     group.push(peer);
                 }
             }
@@ -65,7 +69,7 @@ impl World {
         let me = &self.procs[process];
         let is_apart = |peer: &usize| me.node.is_apart_from(table, self.procs[*peer].incarnation);
         let declared = me.node.tables().declared(table);
-        declared.is_some_and(|declared| declared.consistency == Consistency::Ordered)
+        declared.is_some_and(|declared| declared.is_leased())
             && me.writable.contains(&table)
             && !me.paused.contains_key(&table)
             && !self.network.peers(process).iter().any(is_apart)

@@ -41,6 +41,7 @@ mod schedule;
 mod script;
 mod settle;
 mod sight;
+mod sites;
 mod snapshots;
 mod store;
 mod stream_clients;

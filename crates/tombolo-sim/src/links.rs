@@ -145,7 +145,8 @@ impl World {
                 let open = self.procs[other].writable.clone();
                 self.procs[end].joined_peers.insert(other, open);
             }
-            self.event(end, Event::Linked { peer, members });
+            let site = self.config.site_of(self.procs[other].slot);
+            self.event(end, Event::Linked { peer, site, members });
         }
     }
 

@@ -37,6 +37,8 @@ pub struct Process {
     pub writable: BTreeSet<TableId>,
     /// The tables that were ever writable, also if they have been dropped since.
     pub opened: BTreeSet<TableId>,
+    /// The tables that the process had before it joined.
+    pub early_tables: BTreeSet<TableId>,
     /// The recipients of each table's ops, as process numbers.
     pub fan_out: BTreeSet<(TableId, usize)>,
     /// The simulator's own record of each table.

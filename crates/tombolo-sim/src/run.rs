@@ -6,6 +6,9 @@ use crate::trace::Trace;
 use crate::violation::Violation;
 use crate::world::{Counts, World};
 
+/// The remainders of the seeds that have sites, after a division by 13.
+const IN_SITES: [u64; 3] = [0, 5, 8];
+
 /// A schedule that violated an invariant.
 #[derive(Debug)]
 pub struct Failure {
@@ -27,7 +30,7 @@ pub struct Outcome {
 }
 
 /// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database,
-/// and every sixteenth a database of streams.
+/// and every sixteenth a database of streams. Three of thirteen have sites.
 pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     let mut rng = Rng::new(seed);
     let draw = match seed % 16 {
@@ -36,6 +39,7 @@ pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
         _ => Config::of,
     };
     let config = draw(&mut rng, steps);
+    let config = if IN_SITES.contains(&(seed % 13)) { config.in_sites(&mut rng) } else { config };
     run_in(World::new(config, rng, traced), seed)
 }
 

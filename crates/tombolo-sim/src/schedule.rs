@@ -7,7 +7,7 @@ use crate::network::Channel;
 use crate::tables::WantedWrite;
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::{Consistency, Declaration, Event, Kind, fragment_of};
+use tombolo_core::{Declaration, Event, Kind, fragment_of};
 
 /// Number of rounds in which a cluster without faults must form.
 const WARM_UP: usize = 40;
@@ -25,7 +25,7 @@ impl World {
         }
         // The state of a table that is altered or dropped depends on more than its snapshots.
         let Config { snapshots, altering, disagree, dropping, .. } = self.config;
-        let is_plain = !(altering || disagree || dropping);
+        let is_plain = !(altering || disagree || dropping || self.config.rescoping);
         let Config { calm, expiry, streams, short_of_memory, .. } = self.config;
         if calm && expiry && !streams && !short_of_memory && self.rng.chance(70) {
             return self.idle_absence();
@@ -148,6 +148,9 @@ impl World {
         if self.rng.below(400) == 0 && !self.config.calm {
             return self.wild_clock();
         }
+        if self.config.rescoping && !self.config.calm && self.rng.below(100) == 0 {
+            return self.some_rescope(process);
+        }
         if self.config.dropping && self.rng.below(200) == 0 {
             return self.some_drop(process);
         }
@@ -223,8 +226,7 @@ impl World {
                 || self.write(process, &wanted)
         };
         // Only the leader writes to an ordered table.
-        let is_ordered = |declared: &Declaration| declared.consistency == Consistency::Ordered;
-        if !wrote && self.config.tables.iter().any(is_ordered) {
+        if !wrote && self.config.tables.iter().any(Declaration::is_leased) {
             self.some_request(process);
         }
     }

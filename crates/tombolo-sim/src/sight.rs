@@ -39,6 +39,10 @@ listed! {
     Renewal,
     /// A renewal was deleted, because its value was deleted concurrently.
     Overtaken,
+    /// An op of another site was passed on.
+    FarOpPassedOn,
+    /// A table was altered from ordered to zonal, or back.
+    Rescope,
     /// A table was altered.
     Alter,
     /// Two islands altered a table in different ways.

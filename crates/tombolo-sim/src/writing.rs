@@ -139,15 +139,21 @@ impl World {
             self.sight(Sight::Batch);
         }
         let mut linked = Vec::new();
+        let mut receivers = Vec::new();
         for (_, peer) in self.fan_out_of(process, table) {
             let to = self.procs[peer].incarnation;
             if self.procs[process].look(table, |t| t.is_awaited(to)) == Some(true) {
                 linked.extend(self.network.up(process, peer).map(|link| (peer, link)));
             }
-            if !self.is_suspended(process, peer) {
+            let is_sent = self.procs[process].look(table, |t| t.sends_to(to)) == Some(true);
+            if is_sent && !self.is_suspended(process, peer) {
+                receivers.push(peer);
                 let channel = Channel { from: process, to: peer, lane: Lane::Ops };
                 self.network.push(channel, Rc::clone(&packet));
             }
+        }
+        if let Err(violation) = self.check_crossing(process, table, &receivers, &linked) {
+            self.found.get_or_insert(violation);
         }
         for done in ops {
             let ends = !is_batch || dots.last() == Some(&done.dot);

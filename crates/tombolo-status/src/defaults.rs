@@ -24,7 +24,7 @@ macro_rules! default {
 default!(Status {
     started: UNIX_EPOCH, now: UNIX_EPOCH;
     name, cluster, cluster_names, secrets, version, address, verdict, verdict_line, ready, missing,
-    members, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
+    members, sites, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
     unavailable, joined, peer_tables, strict, freshness, paths, downs, long_tasks, faults,
     snapshots, memory, certificates, level, not_serving
 });

@@ -28,7 +28,8 @@ pub use latencies::Latencies;
 pub use memory::MemoryStatus;
 pub use node::{
     CertificateStatus, ClockStatus, DownReason, FaultStatus, LinkStatus, LongTask, MemberStatus,
-    NodeDown, PathStatus, PeerTables, Refusal, SnapshotStatus, Status, TableSnapshot, Verdict,
+    NodeDown, PathStatus, PeerTables, Refusal, SiteStatus, SnapshotStatus, Status, TableSnapshot,
+    Verdict,
 };
 pub use offset::ClockOffset;
 pub use strict::{StrictMember, StrictStatus};

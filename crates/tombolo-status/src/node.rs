@@ -57,6 +57,9 @@ pub struct Status {
     pub not_serving: Option<String>,
     /// All members, this node first.
     pub members: Vec<MemberStatus>,
+    /// The sites, by name. Empty unless this node has a zone, and knows several sites.
+    #[serde(default)]
+    pub sites: Vec<SiteStatus>,
     /// Links of this node that are up.
     pub links: Vec<LinkStatus>,
     /// Tables of this node, by name.
@@ -135,6 +138,19 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
+}
+
+/// A site: the members whose zones have the same first part.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct SiteStatus {
+    /// Name of the site. It is empty for the members without a zone.
+    pub name: String,
+    /// Names of the members, as far as this node has been linked with them.
+    pub members: Vec<String>,
+    /// Time for which this node has had a write that no member of the site has reported: 0 for
+    /// its own. Strict tables do not count. While clients write, it is at least about the round trip.
+    #[serde(with = "json::millis", rename = "lag_ms")]
+    pub lag: Duration,
 }
 
 /// A member of the cluster.

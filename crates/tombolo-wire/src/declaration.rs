@@ -14,8 +14,12 @@ const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag
 const ENCODINGS: Tags<Encoding> = &[(0, Encoding::Bytes), (1, Encoding::Typed)];
 const OWNER_DOWNS: Tags<OwnerDown> = &[(1, OwnerDown::Keep), (2, OwnerDown::Hide)];
 const MERGES: Tags<Merge> = &[(1, Merge::Auto), (2, Merge::Hold)];
-const CONSISTENCIES: Tags<Consistency> =
-    &[(0, Consistency::Eventual), (1, Consistency::Ordered), (2, Consistency::Strict)];
+const CONSISTENCIES: Tags<Consistency> = &[
+    (0, Consistency::Eventual),
+    (1, Consistency::Ordered),
+    (2, Consistency::Strict),
+    (3, Consistency::Zonal),
+];
 const EVICTS: Tags<Evict> = &[
     (0, Evict::NoEviction),
     (1, Evict::AllKeysLru),
@@ -160,6 +164,7 @@ mod tests {
             Consistency::Eventual => 0,
             Consistency::Ordered => 1,
             Consistency::Strict => 2,
+            Consistency::Zonal => 3,
         });
         check(EVICTS, 8, |evict| match evict {
             Evict::NoEviction => 0,

@@ -42,6 +42,8 @@ enum Order {
     Halt(&'static Machine),
     /// Sets the longest delay between two machines.
     Delay(&'static Machine, &'static Machine, Duration),
+    /// Sets the shortest and the longest one.
+    Distance(&'static Machine, &'static Machine, Duration),
 }
 
 /// Gives an order. It is carried out after this step, even if the result is dropped.
@@ -108,6 +110,7 @@ fn step_through(tick: Duration, delay: Duration, outside: &'static Process, dire
                     sim.bounce(machine.ip);
                 }
                 Order::Halt(machine) => sim.crash(machine.ip),
+                Order::Distance(one, other, delay) => sim.set_link_latency(one.ip, other.ip, delay),
                 Order::Delay(one, other, most) => {
                     sim.set_link_max_message_latency(one.ip, other.ip, most);
                 }

@@ -86,6 +86,12 @@ impl Machine {
         drop(order(Order::Delay(self, other, most)));
     }
 
+    /// Makes every packet between this machine and another take `delay`, and up to `jitter` more.
+    pub fn set_distance(&'static self, other: &'static Machine, delay: Duration, jitter: Duration) {
+        drop(order(Order::Distance(self, other, delay)));
+        self.set_delay(other, delay + jitter);
+    }
+
     /// Returns the process, unless it has ended.
     pub fn process(&self) -> Option<&'static Process> {
         self.process.lock().filter(|process| !process.has_ended())

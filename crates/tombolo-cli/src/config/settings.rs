@@ -66,8 +66,9 @@ settings! {
     /// Name of the node, unique in the cluster [default: host name and cluster port].
     "name" name: Option<String> = NAME;
 
-    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. The voters of strict
-    /// tables are spread over sites and zones [default: a zone of its own].
+    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. Each site has a leader
+    /// of the zonal tables, and the voters of strict tables are spread over sites and zones
+    /// [default: a zone of its own].
     "zone" zone: Option<String> = ZONE;
 
     /// Name of the cluster. Nodes of other clusters are refused. Several names are accepted while
@@ -166,8 +167,8 @@ settings! {
     "max-reply" max_reply: usize = SIZE, default "256MiB";
 
     /// Consistency of the numbered databases that this node creates: ordered, where the leader
-    /// executes every write, eventual, or strict, where a majority has every write on disk. An
-    /// existing database keeps its own.
+    /// executes every write, zonal, where each site has a leader, eventual, or strict, where a
+    /// majority has every write on disk. An existing database keeps its own.
     "consistency" consistency: Consistency = CONSISTENCY, default "ordered";
 
     /// Numbers of the databases that are strict, whatever --consistency says. The node never serves

@@ -113,8 +113,8 @@ pub(super) const EVICTION: Value<Evict> = Value {
 };
 
 pub(super) const CONSISTENCY: Value<Consistency> = Value {
-    placeholder: "ordered|eventual|strict",
-    accepted: "ordered, eventual or strict",
+    placeholder: "ordered|zonal|eventual|strict",
+    accepted: "ordered, zonal, eventual or strict",
     parse: Parse::One(|text| text.parse().ok()),
 };
 

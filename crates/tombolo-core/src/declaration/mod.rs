@@ -7,6 +7,7 @@ pub use epochs::{Epochs, Past};
 pub use policy::{Arguments, Policy, PolicyFacts, Versioned};
 
 use crate::word::words;
+use alloc::string::String;
 use alloc::string::ToString;
 use core::fmt;
 use core::time::Duration;
@@ -120,6 +121,10 @@ pub enum Consistency {
     /// The island's leader executes every write, so that the writes have one serial order while the
     /// cluster is whole.
     Ordered,
+    /// Each site has a leader, which executes its writes as in an `ordered` table, and waits only
+    /// for the nodes of that site. The sites merge all the time, as islands do after a split. In a
+    /// cluster of one site this is the same as `ordered`.
+    Zonal,
     /// The writes are linearizable, and on the disks of a majority. In a split the majority goes
     /// on, and the other nodes refuse. Needs data directories, and the crate's feature `strict`.
     Strict,
@@ -199,10 +204,10 @@ pub enum DeclarationError {
     Ttl(Duration),
     /// A bag cannot be ordered: the leader executes no writes of bags.
     #[error(
-        "kind=bag and consistency=ordered do not go together: the objects of a bag are written \
+        "kind=bag and consistency={0} do not go together: the objects of a bag are written \
          by the node that is asked; declare consistency=eventual"
     )]
-    BagOrdered,
+    BagOrdered(Consistency),
     /// The objects of a bag never differ under one key, so no resolver would be called.
     #[error(
         "kind=bag and policy={0} do not go together: the objects of both sides are united, and \
@@ -211,17 +216,23 @@ pub enum DeclarationError {
     )]
     BagResolves(Policy),
     /// A table with fragments cannot be ordered: each fragment would have an order of its own.
-    #[error("a table with consistency=ordered has one order, and so one fragment; leave one out")]
-    FragmentsOrdered,
+    #[error("a table with consistency={0} has one order, and so one fragment; leave one out")]
+    FragmentsOrdered(Consistency),
+    /// The sites of a zonal table always have writes that the others lack.
+    #[error(
+        "consistency=zonal does not go with merge=hold, policy=ignore or policy=yield_island: \
+         the sites would be held apart whenever they link; declare merge=auto and another policy"
+    )]
+    ZonalHolds,
     /// A strict table has one order and no conflicts, and loses no record.
     #[error(
         "consistency=strict does not go with {0}: such a table has one order and no conflicts, \
          and loses no record; leave {0} out"
     )]
     Strict(&'static str),
-    /// Nodes of the last release could not read the policy.
-    #[error("policy={0} needs all nodes on this release; run `tombolo upgrade finish` first")]
-    NeedsUpgrade(Policy),
+    /// Nodes of the last release could not read this setting.
+    #[error("{0} needs all nodes on this release; run `tombolo upgrade finish` first")]
+    NeedsUpgrade(String),
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,
@@ -271,6 +282,16 @@ impl Declaration {
         self.consistency == Consistency::Strict
     }
 
+    /// Returns true for `consistency=zonal`.
+    pub fn is_zonal(&self) -> bool {
+        self.consistency == Consistency::Zonal
+    }
+
+    /// Returns true if a leader with leases executes every write: in an island, or in a site.
+    pub fn is_leased(&self) -> bool {
+        matches!(self.consistency, Consistency::Ordered | Consistency::Zonal)
+    }
+
     /// Returns the first setting that a strict table cannot have.
     fn unfit_for_log(&self) -> Option<&'static str> {
         let settings = [
@@ -316,14 +337,17 @@ impl Declaration {
         if !(1..=Declaration::MOST_FRAGMENTS).contains(&self.fragments) {
             return Err(DeclarationError::Fragments(self.fragments));
         }
-        if self.consistency == Consistency::Ordered && self.kind == Kind::Bag {
-            return Err(DeclarationError::BagOrdered);
+        if self.is_leased() && self.kind == Kind::Bag {
+            return Err(DeclarationError::BagOrdered(self.consistency));
+        }
+        if self.is_zonal() && self.holds() {
+            return Err(DeclarationError::ZonalHolds);
         }
         if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
             return Err(DeclarationError::BagResolves(self.policy.clone()));
         }
-        if self.consistency == Consistency::Ordered && self.fragments > 1 {
-            return Err(DeclarationError::FragmentsOrdered);
+        if self.is_leased() && self.fragments > 1 {
+            return Err(DeclarationError::FragmentsOrdered(self.consistency));
         }
         if self.max_memory == Some(0) {
             return Err(DeclarationError::NoMemory);
@@ -394,7 +418,7 @@ words!(OwnerDown, "choice for owner_down",
 words!(Merge, "choice for merge", Merge::Auto => "auto", Merge::Hold => "hold");
 words!(Consistency, "consistency",
     Consistency::Eventual => "eventual", Consistency::Ordered => "ordered",
-    Consistency::Strict => "strict");
+    Consistency::Zonal => "zonal", Consistency::Strict => "strict");
 words!(Evict, "eviction policy",
     Evict::NoEviction => "noeviction", Evict::AllKeysLru => "allkeys-lru",
     Evict::AllKeysLfu => "allkeys-lfu", Evict::AllKeysRandom => "allkeys-random",

@@ -51,6 +51,12 @@ pub(super) struct Mismatch {
 }
 
 impl Declared {
+    /// Returns true for a new zonal table, whose first client must not wait for other sites. Their
+    /// records follow, like all their writes (rule 21).
+    pub(super) fn opens_in_its_site(&self) -> bool {
+        self.is_late && self.declaration.is_zonal()
+    }
+
     /// The message that declares this table to a peer.
     pub(super) fn declare(&self) -> Message {
         Message::Declare {

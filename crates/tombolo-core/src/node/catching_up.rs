@@ -32,8 +32,10 @@ pub(super) fn tick(
 ) {
     let calm = cx.settings.sync_interval;
     let missing = cx.catalog.with(table, |machine| {
-        // Writers wait for the acknowledgements of waiting ops, so the wait is short.
-        machine.end_waits(now, calm / 4);
+        // Writers wait for the acknowledgements of waiting ops, so the wait is short. None waits
+        // for the leader of a site, whose syncs take longer.
+        let is_gateway = machine.leads() && machine.has_far_peers();
+        machine.end_waits(now, if is_gateway { calm } else { calm / 4 });
         machine.end_catching_up(now, calm, |machine, dot| {
             may_arrive(&cx.members, machine, dot, &is_short)
         })

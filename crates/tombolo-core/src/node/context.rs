@@ -56,9 +56,9 @@ impl<T: Tables> Context<T> {
         self.join.has_joined() || self.links.get(peer).is_some_and(Link::has_joined)
     }
 
-    /// The node that writes outcomes: the lowest id among this node and its joined peers.
-    pub(super) fn resolver(&self) -> &NodeId {
-        self.joined_peers().fold(&self.settings.id, Ord::min)
+    /// Returns true if `table` is zonal, and the linked `peer` is in another site (rule 21).
+    pub(super) fn is_far(&self, table: TableId, peer: Incarnation) -> bool {
+        self.catalog[table].declaration.is_zonal() && self.links.is_far(peer)
     }
 
     /// The linked nodes that have joined, and have not said goodbye.
@@ -89,12 +89,14 @@ impl<T: Tables> Context<T> {
     }
 
     /// Adds a link, and tells the peer of all tables.
-    pub(super) fn link(&mut self, now: Millis, peer: NodeId) {
+    pub(super) fn link(&mut self, now: Millis, peer: NodeId, site: &str) {
         let to = peer.incarnation();
-        if self.paths.linked(&peer, now) {
+        let is_far = site != self.settings.site;
+        let is_doubted = self.paths.linked(&peer, now);
+        self.links.add(now, peer, is_far);
+        if is_doubted || is_far {
             self.spread_doubts();
         }
-        self.links.add(now, peer);
         self.join.forget(to);
         let dropped = self.catalog.dropped();
         if !dropped.is_empty() {
@@ -127,9 +129,15 @@ impl<T: Tables> Context<T> {
     /// Tells all tables which peers no writer waits for.
     pub(super) fn spread_doubts(&self) {
         let doubted = self.doubted();
-        for id in self.catalog.ids() {
-            self.catalog.with(id, |table| table.set_doubted(doubted.clone()));
-        }
+        self.catalog.ids().for_each(|id| self.tell_unawaited(id, doubted.clone()));
+    }
+
+    fn tell_unawaited(&self, id: TableId, doubted: BTreeSet<Incarnation>) {
+        let far = self.links.peers().filter(|peer| self.is_far(id, *peer)).collect();
+        self.catalog.with(id, |table| {
+            table.set_doubted(doubted);
+            table.set_far(far);
+        });
     }
 
     /// Creates a table, and declares it to every peer. Returns its fragments.
@@ -142,7 +150,7 @@ impl<T: Tables> Context<T> {
     ) -> Arc<[TableId]> {
         let fragments = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
         for id in fragments.iter().copied().rev() {
-            self.catalog.with(id, |table| table.set_doubted(self.doubted()));
+            self.tell_unawaited(id, self.doubted());
             self.catalog.show_owners(id, &self.members);
             self.declare_to_all(id);
         }
@@ -157,6 +165,7 @@ impl<T: Tables> Context<T> {
         self.wake(home);
         for table in self.catalog.fragments(home).iter().copied() {
             self.catalog.alter(table, declaration, epochs);
+            self.tell_unawaited(table, self.doubted());
             // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
             self.declare_to_all(table);
             let epochs = epochs.clone();

@@ -20,6 +20,8 @@ pub enum Event {
     Linked {
         /// The peer.
         peer: NodeId,
+        /// The [site](crate::Settings::site) of the peer.
+        site: String,
         /// The members that the peer knows, itself included.
         members: Vec<Member>,
     },

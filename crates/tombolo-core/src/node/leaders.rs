@@ -10,7 +10,7 @@ use super::requests::{Requests, Witness};
 use super::strangers::Strangers;
 use crate::atomic::{Asking, Reply, RequestId};
 use crate::clock::Dot;
-use crate::declaration::{Consistency, Evict};
+use crate::declaration::Evict;
 use crate::id::{Incarnation, TableId};
 use crate::lease::{Duty, Relay};
 use crate::members::Members;
@@ -246,6 +246,7 @@ impl Leaders {
             replication[table].peers().all(|peer| !doubted.contains(&peer))
         };
         requests.is_empty()
+            && leadership.former().is_none()
             && self.strangers(table).next().is_none()
             && (!leadership.is_wanted() || trusts_all())
     }
@@ -358,13 +359,14 @@ impl Led {
                 self.send(to, AtomicMessage::Ready, &mut cx.effects);
             }
         }
-        if known.declaration.consistency == Consistency::Ordered {
+        if known.declaration.is_leased() {
             self.leadership.want();
         }
         let keeps_leader =
             self.leadership.is_wanted() && known.declaration.evict != Evict::NoEviction;
         for peer in replicated.peers() {
-            self.strangers.meet(peer, keeps_leader && replicated.was_open_at_meeting(peer));
+            let is_strange = keeps_leader && replicated.was_open_at_meeting(peer);
+            self.strangers.meet(peer, is_strange && !cx.is_far(self.table, peer));
         }
         if !self.leadership.is_wanted() {
             return;
@@ -374,7 +376,11 @@ impl Led {
             let Led { table, strangers, leadership, .. } = self;
             cx.catalog.with(*table, |table| strangers.advance(table, replicated, leadership));
         }
-        let peers = &self.strangers.known().clone();
+        let is_far = |peer| cx.is_far(self.table, peer);
+        if known.writable {
+            self.leadership.part_from_leader(|it| is_far(it) && replicated.has_peer(it));
+        }
+        let peers = &self.strangers.known().iter().copied().filter(|it| !is_far(*it)).collect();
         let doubted = &cx.paths.doubted();
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
@@ -407,6 +413,12 @@ impl Led {
                 cx.ask_for(now, peer, self.table, Aim::Join);
             }
         }
+        if let Some(former) = self.leadership.former()
+            && cx.catalog.with(self.table, |table| table.asking(former).is_none())
+        {
+            self.leadership.on_former_sync_begun();
+            cx.ask_for(now, former, self.table, Aim::Join);
+        }
     }
 
     /// Grants or withdraws this node's lease, and tells the table and then the peers.
@@ -422,15 +434,11 @@ impl Led {
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
         leadership.settle(now, peers, doubted, self.strangers.awaited(), asking);
         let route = leadership.following().route.as_ref();
-        let relay = route.and_then(|route| {
-            let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer));
-            Some(Relay {
-                leader: route.path[0],
-                parent: route.parent()?,
-                children: children.collect(),
-            })
-        });
-        let duty = Duty { serves: leadership.serves(), relay };
+        let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
+        let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer)).collect();
+        let far = self.strangers.known().difference(peers).copied();
+        let far_leaders = far.filter(|peer| leadership.is_leader(*peer)).collect();
+        let duty = Duty { serves: leadership.serves(), relay, children, far_leaders };
         // The table may be busy, so it is locked only for a change.
         if self.duty != duty {
             self.duty.clone_from(&duty);

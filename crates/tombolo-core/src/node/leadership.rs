@@ -26,7 +26,7 @@ pub(super) struct Surroundings<'a> {
     pub(super) me: &'a NodeId,
     /// `None` while this node's copy of the table is not open, so that it cannot lead.
     pub(super) standing: Option<Standing>,
-    /// The linked peers that replicate the table, and are no strangers.
+    /// The linked peers that replicate the table, and are neither strangers nor far.
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(super) doubted: &'a BTreeSet<Incarnation>,
@@ -50,6 +50,9 @@ pub(super) struct Leadership {
     heard: BTreeMap<Incarnation, Heard>,
     /// The newest route of each node, as far as this node has seen it.
     askers: BTreeMap<Incarnation, Asker>,
+    /// The leader in another site that this node followed before the table became zonal, and true
+    /// once a sync with it has begun. This node grants no lease before that sync is complete.
+    former: Option<(Incarnation, bool)>,
 }
 
 #[derive(Debug)]
@@ -107,6 +110,28 @@ impl Leadership {
         self.ready.contains(&peer)
     }
 
+    /// Returns true if the linked peer has announced that it leads.
+    pub(super) fn is_leader(&self, peer: Incarnation) -> bool {
+        self.route_of(peer).is_some_and(|route| route.parent().is_none())
+    }
+
+    /// Notes that this node's leader is none any more, if `is_far` says so.
+    pub(super) fn part_from_leader(&mut self, is_far: impl Fn(Incarnation) -> bool) {
+        let leader = self.mine.route.as_ref().map(|route| route.path[0]);
+        self.former = leader.filter(|it| is_far(*it)).map(|it| (it, false)).or(self.former);
+    }
+
+    /// The leader of which this node must fetch the last writes.
+    pub(super) fn former(&self) -> Option<Incarnation> {
+        self.former.map(|(leader, _)| leader)
+    }
+
+    /// Notes that a sync with [`Leadership::former`] begins. The declaration is ahead of it on the
+    /// link, so that node executes nothing for this site after its response has begun.
+    pub(super) fn on_former_sync_begun(&mut self) {
+        self.former = self.former.map(|(leader, _)| (leader, true));
+    }
+
     /// Returns true if the linked peer has made an announcement.
     pub(super) fn has_heard(&self, peer: Incarnation) -> bool {
         self.heard.contains_key(&peer)
@@ -134,6 +159,7 @@ impl Leadership {
         self.told_ready.remove(&peer);
         self.told.remove(&peer);
         self.heard.remove(&peer);
+        self.former.take_if(|(leader, _)| *leader == peer);
     }
 
     /// Forgets the routes of processes that are not members any more.
@@ -245,6 +271,7 @@ impl Leadership {
 
     /// Notes that a sync with `peer` is complete.
     pub(super) fn on_synced(&mut self, peer: Incarnation) {
+        self.former.take_if(|former| *former == (peer, true));
         if let Some(heard) = self.heard.get_mut(&peer).filter(|it| it.sync == LeaseSync::Running) {
             heard.sync = LeaseSync::Done;
         }
@@ -280,6 +307,7 @@ impl Leadership {
             }
         };
         let lease = self.mine.route.is_some()
+            && self.former.is_none()
             && (!self.leads() || strangers.all(|peer| self.had_granted && is_stuck(peer)))
             && peers.iter().copied().all(consents);
         self.had_granted |= lease;

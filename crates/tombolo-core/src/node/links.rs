@@ -11,6 +11,8 @@ use alloc::vec::Vec;
 pub(super) struct Link {
     pub(super) peer: NodeId,
     pub(super) since: Millis,
+    /// True if the peer is in another site.
+    pub(super) is_far: bool,
     /// The peer's progress in joining a cluster. It reports this after its declarations.
     pub(super) join: Option<JoinState>,
     /// True from the peer's goodbye until this node has released the peer.
@@ -40,10 +42,11 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn add(&mut self, now: Millis, peer: NodeId) {
+    pub(super) fn add(&mut self, now: Millis, peer: NodeId, is_far: bool) {
         let link = Link {
             peer,
             since: now,
+            is_far,
             join: None,
             is_leaving: false,
             has_released: false,
@@ -72,6 +75,10 @@ impl Links {
     /// The peers that do not answer.
     pub(super) fn silent(&self) -> impl Iterator<Item = Incarnation> + '_ {
         self.iter().filter(|(_, link)| link.is_silent).map(|(peer, _)| peer)
+    }
+
+    pub(super) fn is_far(&self, peer: Incarnation) -> bool {
+        self.get(peer).is_some_and(|link| link.is_far)
     }
 
     /// Notes that `peer` has said goodbye, and waits to be released.

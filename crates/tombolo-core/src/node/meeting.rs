@@ -71,11 +71,11 @@ impl Meetings {
     ) {
         self.0.retain(|meeting| {
             // The peer's tables may not be declared here yet, so wait for a while in any case.
-            now.since(meeting.since) < cx.settings.ask_timeout
-                || cx
-                    .catalog
-                    .ids()
-                    .any(|id| replication[id].awaits_sync(meeting.peer.incarnation()))
+            let peer = meeting.peer.incarnation();
+            let awaits = |id| {
+                replication[id].has_peer(peer) && !replication[id].has_content_of(cx, id, peer)
+            };
+            now.since(meeting.since) < cx.settings.ask_timeout || cx.catalog.ids().any(awaits)
         });
     }
 }

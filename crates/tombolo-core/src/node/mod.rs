@@ -16,6 +16,7 @@ mod catalog;
 mod clocks;
 mod dial;
 mod join;
+mod lag;
 mod links;
 mod steady;
 mod strangers;

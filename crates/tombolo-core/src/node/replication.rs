@@ -1,6 +1,8 @@
 //! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
 
+mod first;
 mod room;
+mod sites;
 
 pub(super) use room::Admission;
 
@@ -9,12 +11,12 @@ use super::context::Context;
 use super::event::{Effect, Notice};
 use super::filling::Filling;
 use super::host::Tables;
-use super::links::Link;
 use super::reports::Reports;
 use super::settings::Settings;
+use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Message, SyncBody};
-use crate::sync::{Aim, Answered, Finished, MemoryUse};
+use crate::sync::{Aim, Answered, Finished};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -59,6 +61,11 @@ pub(super) struct Replicated {
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
     /// time at which this was noticed, the difference, and the number of values that had expired.
     differs: BTreeMap<Incarnation, (Millis, [u64; 2])>,
+    /// For each peer in another site that has reported: its first report, until this copy has those
+    /// writes.
+    caught_up: BTreeMap<Incarnation, Option<VersionVector>>,
+    /// The peer in another site that was asked for a sync last.
+    last_far: Option<Incarnation>,
 }
 
 impl Replicated {
@@ -109,15 +116,6 @@ impl Replicated {
         self.filling.has_synced_with_open()
     }
 
-    /// Splits the peers that may fill the table into those with an open copy and the others.
-    fn feeders(
-        &self,
-        cx: &Context<impl Tables>,
-        is_open: impl Fn(Incarnation) -> bool,
-    ) -> (Vec<Incarnation>, Vec<Incarnation>) {
-        self.peers().filter(|peer| cx.feeds(*peer)).partition(|peer| is_open(*peer))
-    }
-
     /// Abandons stalled syncs, and returns the peers to request a sync from.
     fn take_due(
         &mut self,
@@ -125,7 +123,12 @@ impl Replicated {
         now: Millis,
         id: TableId,
     ) -> Vec<Incarnation> {
+        self.leave_to_leader(cx, id);
         let Settings { ask_timeout, sync_interval, .. } = cx.settings;
+        // Neighbours go first, and far peers take turns.
+        let mut sources: Vec<Incarnation> = self.peers().filter(|peer| cx.feeds(*peer)).collect();
+        let turn = |peer: Incarnation| cx.links.is_far(peer).then(|| Some(peer) <= self.last_far);
+        sources.sort_by_key(|peer| turn(*peer));
         let Replicated { peers, filling, differs, .. } = self;
         let mut due = Vec::new();
         cx.catalog.with(id, |table| {
@@ -133,7 +136,7 @@ impl Replicated {
             let too_far = table.origins().removed_ahead_len() > table.limits().removed_ahead;
             let is_first = !filling.has_synced();
             let is_busy = is_first && peers.keys().any(|peer| table.asking(*peer).is_some());
-            for (&peer, synced) in peers.iter().filter(|(peer, _)| cx.feeds(**peer)) {
+            for peer in sources {
                 let was_idle = table.asking(peer).is_none();
                 let stuck = table.abandon_silent(peer, now, ask_timeout);
                 if table.asking(peer).is_none() {
@@ -148,7 +151,7 @@ impl Replicated {
                 let behind = lag >= sync_interval || too_far && lag > 0;
                 // During its first filling, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !filling.has_begun() || !due.is_empty());
-                let is_wanted = behind || !synced || table.has_offer(peer);
+                let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
                 if was_idle && is_wanted && !waits || stuck {
                     due.push(peer);
                 }
@@ -247,6 +250,7 @@ impl Replication {
         state.filling.forget(peer);
         state.reports.forget(peer);
         state.differs.remove(&peer);
+        state.caught_up.remove(&peer);
         cx.catalog.with(id, |table| table.detach(peer));
     }
 
@@ -267,7 +271,7 @@ impl Replication {
 
     /// Resumes a paused table, and requests a sync from every peer.
     pub(super) fn unpause(
-        &self,
+        &mut self,
         cx: &mut Context<impl Tables>,
         now: Millis,
         id: TableId,
@@ -275,7 +279,8 @@ impl Replication {
     ) {
         cx.catalog.with(id, |table| table.unpause());
         if self.is_past_filling(cx, id) {
-            self[id].peers().for_each(|peer| self.ask(cx, now, peer, id));
+            let peers: Vec<Incarnation> = self[id].peers().collect();
+            peers.into_iter().for_each(|peer| self.ask(cx, now, peer, id));
         } else if self[id].filling.has_begun() {
             self.ask_first(cx, now, id, is_open);
         }
@@ -286,7 +291,10 @@ impl Replication {
         let state = &self[id];
         !state.filling.awaits_parts()
             && state.differs.is_empty()
-            && state.peers.values().all(|synced| *synced)
+            && state
+                .peers()
+                .all(|it| state.is_synced_with(it) || state.is_left_to_leader(cx, id, it))
+            && state.peers().all(|peer| state.has_told(peer) || !cx.is_far(id, peer))
             && !cx.catalog.with(id, |table| {
                 let is_active = |peer| {
                     table.asking(peer).is_some()
@@ -300,100 +308,13 @@ impl Replication {
     }
 }
 
-/// The first filling. `is_open` is true for a peer whose copy of the table is open.
-impl Replication {
-    fn is_past_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        self[id].filling.has_synced() || cx.catalog[id].writable
-    }
-
-    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. No
-    /// filling takes place between two nodes that both have not joined.
-    pub(super) fn is_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        !self.is_past_filling(cx, id) && self[id].peers().any(|peer| cx.feeds(peer))
-    }
-
-    /// Returns true if the filling of a table has not even begun.
-    pub(super) fn is_empty(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        !self.is_past_filling(cx, id) && !self[id].filling.has_begun()
-    }
-
-    /// Notes that a snapshot replaces the first filling.
-    pub(super) fn on_restored(&mut self, id: TableId) {
-        self.of(id).filling.begin(&[]);
-        self.restored.insert(id);
-        self.has_restored = true;
-    }
-
-    /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
-    /// if no copy is open.
-    pub(super) fn fill(
-        &mut self,
-        cx: &mut Context<impl Tables>,
-        now: Millis,
-        id: TableId,
-        is_open: impl Fn(Incarnation) -> bool,
-    ) {
-        let (open, closed) = self[id].feeders(cx, &is_open);
-        let is_new = |link: &Link| now.since(link.since) < cx.settings.patience;
-        let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
-        // Without waiting for more open copies, a new node would be filled by one peer alone, which
-        // takes longer.
-        if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
-            return;
-        }
-        let mut sources = if open.is_empty() { closed } else { open };
-        // Only a join is checked against the memory. Each peer has found room for this table, so it
-        // fits unless other tables take much here (rule 19).
-        let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
-        if sources.len() > 1
-            && self.has_content(cx, id)
-            && cx.catalog.host().memory().is_some_and(is_tight)
-        {
-            sources.truncate(1);
-        }
-        match &sources[..] {
-            [] => {}
-            // With a single peer, one ordinary sync brings all records and also advances `seen`.
-            [_] => {
-                self.of(id).filling.begin(&[]);
-                self.ask_first(cx, now, id, is_open);
-            }
-            sources => {
-                self.of(id).filling.begin(sources);
-                for (index, peer) in (0..).zip(sources) {
-                    cx.ask_for(now, *peer, id, Aim::Fill { index, of: sources.len() as u32 });
-                }
-            }
-        }
-    }
-
-    /// Asks one peer for the rest of a first filling, unless a sync is under way already.
-    pub(super) fn ask_first(
-        &self,
-        cx: &mut Context<impl Tables>,
-        now: Millis,
-        id: TableId,
-        is_open: impl Fn(Incarnation) -> bool,
-    ) {
-        if self[id].peers().any(|peer| cx.catalog.with(id, |table| table.asking(peer).is_some())) {
-            return;
-        }
-        // A single sync with an open copy is enough, because it has the content of the whole
-        // cluster.
-        let (open, closed) = self[id].feeders(cx, is_open);
-        if let Some(peer) = open.first().or(closed.first()) {
-            self.ask(cx, now, *peer, id);
-        }
-    }
-}
-
 /// Syncs.
 impl Replication {
     /// Requests a sync of a table from `peer`, unless one is under way. Does nothing before the
     /// first filling has begun, or while peers are each sending a part of that filling: a full sync
     /// would then transfer the other peers' parts again.
     pub(super) fn ask(
-        &self,
+        &mut self,
         cx: &mut Context<impl Tables>,
         now: Millis,
         peer: Incarnation,
@@ -401,9 +322,18 @@ impl Replication {
     ) {
         let state = &self[id];
         let may = !self.is_empty(cx, id) && !state.filling.awaits_parts();
-        if may && state.has_peer(peer) && cx.feeds(peer) {
-            cx.ask_for(now, peer, id, Aim::Join);
+        if !may || !state.has_peer(peer) || !cx.feeds(peer) {
+            return;
         }
+        if !state.may_ask(cx, now, id, peer) {
+            // So a tick asks again.
+            self.of(id).peers.insert(peer, false);
+            return;
+        }
+        if cx.links.is_far(peer) {
+            self.of(id).last_far = Some(peer);
+        }
+        cx.ask_for(now, peer, id, Aim::Join);
     }
 
     /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
@@ -470,6 +400,7 @@ impl Replication {
                     machine.on_begin(from, session, &begin, now);
                     machine.aim(from, session)
                 });
+                self.on_own_report(cx, table, from);
                 if aim == Some(Aim::Join) {
                     cx.effects.notify(Notice::Syncing { table, peer: from });
                 }
@@ -531,6 +462,7 @@ impl Replication {
         self.restored.remove(&id);
         let state = self.of(id);
         state.admitted.remove(&peer);
+        state.caught_up.insert(peer, None);
         state.peers.entry(peer).and_modify(|synced| *synced = true);
         state.filling.on_synced(peer)
     }
@@ -538,7 +470,7 @@ impl Replication {
 
 /// Reports.
 impl Replication {
-    /// Reports this node's complete `seen` to a held peer. Does nothing while the table is being
+    /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the table is being
     /// filled, because the table then has only a part of its island's content.
     pub(super) fn tell_standing(
         &mut self,
@@ -557,19 +489,23 @@ impl Replication {
     /// Reports to every peer which writes this node has seen, as far as that has changed. A peer
     /// also gets the reports of members that it has no link to, so that deletes become stable in a
     /// partial split.
-    pub(super) fn report(&mut self, cx: &mut Context<impl Tables>, awake: &[TableId]) {
+    pub(super) fn report(&mut self, cx: &mut Context<impl Tables>, now: Millis, awake: &[TableId]) {
         // Most ticks find all tables at rest. They must not look at each peer for that.
         if awake.is_empty() {
             return;
         }
         for id in awake.iter().copied() {
+            // Most far peers ask for no sync, whose response would be the first report.
+            let is_untold = |peer: &Incarnation| cx.is_far(id, *peer) && !self[id].has_told(*peer);
+            let untold: Vec<Incarnation> = self[id].peers().filter(is_untold).collect();
+            untold.into_iter().for_each(|peer| self.tell_standing(cx, peer, id));
             let is_filling = self.is_filling(cx, id);
             let Replicated { peers, reports, .. } = self.of(id);
             if is_filling {
                 // A held peer gets the whole `seen` once this table speaks for an island.
                 reports.keep_told(|peer| peers.contains_key(&peer));
             }
-            reports.send_news(cx, id, peers.keys().copied());
+            reports.send_news(cx, now, id, peers.keys().copied());
         }
         // This includes reports that came from other nodes. So the two ends of a chain of nodes
         // hear of each other.

@@ -2,9 +2,11 @@
 
 use super::context::Context;
 use super::host::Tables;
+use super::lag::Lag;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
 use crate::message::{Message, SyncBody};
+use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::mem;
 
@@ -16,6 +18,7 @@ pub(super) struct Reports {
     told: BTreeMap<Incarnation, Told>,
     /// The `seen` and the fingerprint of other members, as last relayed to each peer.
     relayed: BTreeMap<(Incarnation, Incarnation), (VersionVector, u64)>,
+    pub(super) lag: Lag,
 }
 
 /// The state of the reports to one peer.
@@ -55,6 +58,7 @@ impl Reports {
     pub(super) fn send_news(
         &mut self,
         cx: &mut Context<impl Tables>,
+        now: Millis,
         table: TableId,
         peers: impl Iterator<Item = Incarnation>,
     ) {
@@ -62,6 +66,9 @@ impl Reports {
         // Taken once for all peers: each was told everything until the last report.
         let (news, fingerprint, has_kept) =
             cx.catalog.with(table, |it| (it.take_news(), it.fingerprint(), it.take_kept()));
+        if !cx.settings.site.is_empty() && !news.is_empty() {
+            cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
+        }
         // The offer goes first. The report tells the reclaimer that nothing is to come back.
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });

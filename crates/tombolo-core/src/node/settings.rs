@@ -10,6 +10,8 @@ pub struct Settings {
     pub id: NodeId,
     /// The address where others can dial it.
     pub address: String,
+    /// The site in which it stands. Nodes without one have the empty name, and form one site.
+    pub site: String,
     /// Interval of the reports of `seen` to the peers, if it changed.
     pub report_interval: u64,
     /// Time for which a peer may be known to have an event that this node lacks, before a sync
@@ -46,6 +48,7 @@ impl Settings {
         Settings {
             id,
             address,
+            site: String::new(),
             report_interval: 100,
             sync_interval: 1_000,
             ask_timeout: 5_000,

@@ -22,7 +22,7 @@ impl Basis {
         self.leads = leads;
     }
 
-    /// Notes that a sync has advanced `seen`, by writes that the peers may not get as ops.
+    /// Notes that `seen` has advanced by writes that the peers may not get as ops.
     pub(super) fn on_claim(&mut self) {
         self.is_due = self.leads;
     }

@@ -215,6 +215,11 @@ impl<S: Store> Replica<S> {
         self.basis.set_leads(leads);
     }
 
+    /// Notes that a leader has applied an op of another site, and has not passed it on (rule 21).
+    pub fn note_unrelayed(&mut self) {
+        self.basis.on_claim();
+    }
+
     /// Creates the next event of this process, with `mark` in the current epoch.
     #[inline]
     fn new_event<'v>(

@@ -211,6 +211,11 @@ impl Syncs {
         self.offers.insert(peer);
     }
 
+    /// Forgets the offer of `peer`.
+    pub fn decline_offer(&mut self, peer: Incarnation) {
+        self.offers.remove(&peer);
+    }
+
     /// Returns true if `peer` shows a member that is reclaimed and hidden here. It may renew it.
     pub fn has_refused(&self, peer: Incarnation) -> bool {
         self.refused.contains(&peer)

@@ -97,6 +97,9 @@ impl<S: Store> Table<S> {
 
     /// Applies ops, and moves the horizon over those that are not in turn.
     fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
+        if self.is_far(from) {
+            self.content.replica_mut().note_unrelayed();
+        }
         ops.iter().for_each(|op| _ = self.apply(from, op));
         self.reflect(ops);
     }
@@ -122,6 +125,9 @@ impl<S: Store> Table<S> {
         // The ops go first: unlike a chunk, an op tells the ledger what its writer has discarded.
         for frame in &frames {
             let ops = frame.ops();
+            if self.is_far(frame.from) {
+                self.content.replica_mut().note_unrelayed();
+            }
             ops.iter().for_each(|op| _ = self.apply(frame.from, op));
             self.syncs.on_late_ops(peer, &ops);
         }

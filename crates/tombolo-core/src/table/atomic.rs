@@ -1,6 +1,6 @@
 //! Atomic operations on a table, executed by its leader (rule 12).
 
-use super::Table;
+use super::{Arrival, Table};
 use crate::atomic::{Reply, Request};
 use crate::clock::Dot;
 use crate::id::Incarnation;
@@ -26,12 +26,41 @@ impl<S: Store> Table<S> {
         self.duty = duty;
     }
 
-    /// The peers to which the ops of `origin` must be passed on when they arrive from `from`.
-    pub fn relays(&self, origin: Incarnation, from: Incarnation) -> &[Incarnation] {
-        match &self.duty.relay {
-            Some(relay) if relay.leader == origin && relay.parent == from => &relay.children,
-            _ => &[],
-        }
+    /// The peers to which an op of `origin` must be passed on after its `arrival` from `from`. Do
+    /// so before the next write, which may build on the op.
+    pub fn relays(
+        &self,
+        origin: Incarnation,
+        from: Incarnation,
+        arrival: Arrival,
+    ) -> &[Incarnation] {
+        let passes = match &self.duty.relay {
+            Some(relay) => relay.parent == from && (origin == relay.leader || origin != from),
+            // No node of a site may show a write of another site before its leader does.
+            None => arrival == Arrival::InOrder && self.is_far(from),
+        };
+        if passes { &self.duty.children } else { &[] }
+    }
+
+    /// Returns true if the table is zonal, and the linked `peer` is in another site (rule 21).
+    pub fn is_far(&self, peer: Incarnation) -> bool {
+        self.peers.far().contains(&peer)
+    }
+
+    /// Returns true if the table is zonal, and a linked node of another site may write to it.
+    pub fn has_far_peers(&self) -> bool {
+        !self.peers.far().is_empty()
+    }
+
+    /// Returns true if this node's ops are sent to the attached `peer`. Another site gets them
+    /// through its leader.
+    pub fn sends_to(&self, peer: Incarnation) -> bool {
+        !self.is_far(peer) || self.duty.far_leaders.contains(&peer)
+    }
+
+    /// Returns the leader through which the writes of `peer` come, if that is in another site.
+    pub fn gateway_to(&self, peer: Incarnation) -> Option<Incarnation> {
+        self.duty.relay.as_ref().filter(|_| self.is_far(peer)).map(|relay| relay.leader)
     }
 
     /// Returns the result of a request that has an answer already, or must not be executed here.

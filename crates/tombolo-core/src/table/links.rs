@@ -70,6 +70,11 @@ impl<S: Store> Table<S> {
         self.peers.set_doubted(peers);
     }
 
+    /// Sets the linked peers in other sites, if the table is zonal. No writer waits for them.
+    pub fn set_far(&mut self, peers: BTreeSet<Incarnation>) {
+        self.peers.set_far(peers);
+    }
+
     /// Returns true if writers wait for `peer` when it is linked.
     pub fn is_awaited(&self, peer: Incarnation) -> bool {
         self.peers.is_awaited(peer)
@@ -99,7 +104,7 @@ impl<S: Store> Table<S> {
         if dot.origin == self.me() {
             return self.peers.get(peer).is_some_and(|progress| progress.has(dot.seq));
         }
-        peer == dot.origin || self.stability.reach(peer, dot.origin) >= dot.seq
+        self.has_reported(peer, dot)
     }
 
     /// Returns true if a single linked peer is known to have every write that `seen` covers.
@@ -199,9 +204,15 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the ops of `origin` arrive here, from the origin or passed on by a peer.
     fn gets_ops(&self, origin: Incarnation) -> bool {
-        let relay = self.duty.relay.as_ref().filter(|relay| relay.leader == origin);
+        let relay = self.duty.relay.as_ref();
+        let relay = relay.filter(|relay| relay.leader == origin || self.has_far_peers());
         let parent = relay.and_then(|relay| self.peers.get(relay.parent));
         self.is_attached(origin) || parent.is_some_and(|parent| parent.relays(origin))
+    }
+
+    /// Returns true if `member` has made the write `dot`, or has reported it.
+    pub(crate) fn has_reported(&self, member: Incarnation, dot: Dot) -> bool {
+        member == dot.origin || self.stability.reach(member, dot.origin) >= dot.seq
     }
 
     /// The `seen` and the fingerprint that `peer` reported last.

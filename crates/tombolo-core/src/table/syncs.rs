@@ -158,6 +158,11 @@ impl<S: Store> Table<S> {
         self.syncs.has_offer(peer)
     }
 
+    /// Leaves the offer of `peer` to the leader, which offers in turn what it has restored.
+    pub(crate) fn decline_offer(&mut self, peer: Incarnation) {
+        self.syncs.decline_offer(peer);
+    }
+
     /// Returns true if a sync is open or due that may bring reclaimed records back.
     pub fn may_restore(&self) -> bool {
         !self.syncs.is_idle() && !self.reclaimed().is_empty()

@@ -112,7 +112,10 @@ fn a_node_rests_while_no_peer_is_missing_and_no_table_is_awake() {
     let peer = id("n1");
     second(&mut node, 0);
     assert!(node.is_at_rest());
-    node.handle(Millis(1_000), Event::Linked { peer: peer.clone(), members: Vec::new() });
+    node.handle(
+        Millis(1_000),
+        Event::Linked { peer: peer.clone(), site: String::new(), members: Vec::new() },
+    );
     node.create(Millis(1_000), "t", Declaration::default()).expect("there is room");
     assert!(!node.is_at_rest(), "the table is filled first");
     let declared = Message::Join(tombolo_core::JoinState::Searching);
@@ -130,7 +133,7 @@ fn linked_to(count: usize) -> Node<Counted> {
     for number in 0..count {
         let peer = id(&format!("n{number}"));
         let from = peer.incarnation();
-        node.handle(Millis(0), Event::Linked { peer, members: Vec::new() });
+        node.handle(Millis(0), Event::Linked { peer, site: String::new(), members: Vec::new() });
         let message = Message::Clock { asked: Millis(0), wall: Millis(0) };
         node.handle(Millis(0), Event::Received { from, message });
     }
@@ -222,7 +225,10 @@ fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
     let mut node = begun();
     let mut now = Millis(0);
     for name in ["x", "y"] {
-        node.handle(now, Event::Linked { peer: id(name), members: Vec::new() });
+        node.handle(
+            now,
+            Event::Linked { peer: id(name), site: String::new(), members: Vec::new() },
+        );
     }
     // Returns the members that the node passes on after `name` has told its links.
     let mut tells = |name: &str, links: &[&str]| -> Vec<String> {
@@ -252,7 +258,10 @@ fn the_links_of_a_member_are_passed_on_only_to_peers_without_a_link_to_it() {
 #[test]
 fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
     let mut node = begun();
-    node.handle(Millis(0), Event::Linked { peer: id("n1"), members: Vec::new() });
+    node.handle(
+        Millis(0),
+        Event::Linked { peer: id("n1"), site: String::new(), members: Vec::new() },
+    );
     node.create(Millis(0), "t", Declaration::default()).unwrap();
     assert_eq!(node.unready(Millis(1)), []);
 }
@@ -260,7 +269,7 @@ fn a_new_table_that_waits_for_a_silent_peer_leaves_the_node_ready() {
 #[test]
 fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
     let mut node = begun();
-    let linked = || Event::Linked { peer: id("n1"), members: Vec::new() };
+    let linked = || Event::Linked { peer: id("n1"), site: String::new(), members: Vec::new() };
     node.handle(Millis(0), linked());
     for broken in [Millis(5_000), Millis(10_000)] {
         node.handle(broken, Event::Unlinked { peer: id("n1"), closed: false });

@@ -179,10 +179,10 @@ impl StreamMut<'_, '_> {
 
     /// Returns true if, for all this node knows, no other island has entries that it lacks.
     fn is_only_writer(&self) -> bool {
-        let Start { rules, has_all_members, is_proposal, .. } = self.editor.transaction.start;
+        let Start { rules, leads_all, is_proposal, .. } = self.editor.transaction.start;
         // A proposal may wait for its leader until after a split.
         let may_wait = is_proposal && !rules.is_strict;
-        has_all_members && !self.has_holes && !may_wait
+        leads_all && !self.has_holes && !may_wait
     }
 
     /// Removes an entry. Returns true if it was there.

@@ -191,7 +191,7 @@ fn cut(paths: Vec<(&Node, &Node)>, how: Cut, text: String) -> Option<Fault> {
     Some(Fault::Cut(network::cut(paths, how), text))
 }
 
-fn split(near: &[&Node], far: &[&Node]) -> Option<Fault> {
+pub(super) fn split(near: &[&Node], far: &[&Node]) -> Option<Fault> {
     let how = one_of([Cut::Stall, Cut::Loss]);
     let paths = near.iter().flat_map(|one| far.iter().map(move |other| (*one, *other)));
     cut(paths.collect(), how, format!("{} | {} ({how:?})", names(near), names(far)))

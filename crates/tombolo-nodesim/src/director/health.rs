@@ -117,6 +117,11 @@ impl Director {
         self.cluster.begin_whole(self.clocks_settle.max(now() + seconds(doubt)));
     }
 
+    /// Waits for the same, without the promises of an ordered database.
+    pub(super) async fn wait_until_serving(&mut self) {
+        self.wait_for(async |director| director.check_whole().await).await;
+    }
+
     async fn wait_for(&mut self, check: impl AsyncFn(&mut Director) -> Result<(), Lack>) {
         let deadline = now() + WHOLE_WITHIN;
         while let Err(Lack(promise, text)) = check(self).await {

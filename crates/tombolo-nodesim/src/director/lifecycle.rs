@@ -33,7 +33,7 @@ pub(super) fn make_old(node: &Node) {
 }
 
 /// Ends a node, and gives it an empty disk. It stays down until the result is mended.
-async fn swap_disk(node: &'static Node, how: Action) -> Fault {
+pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
     let down = end(how, vec![node]).await;
     tell_of(&[node], "gets an empty disk");
     *node.machine.disk.drive.lock() = Drive::default();

@@ -6,6 +6,7 @@ mod health;
 mod lifecycle;
 mod merging;
 mod scenes;
+mod sites;
 mod tables;
 
 use crate::cluster::{Cluster, Holder, Node};
@@ -49,15 +50,21 @@ struct Director {
     merging: Vec<merging::Merging>,
 }
 
-/// Plays the seed of this process, and ends it.
-pub fn play() -> ! {
-    let plan = Plan::draw();
+/// Plays the seed of this process, and ends it. Every eighth seed has sites that are far apart.
+pub fn play(seed: u64) -> ! {
+    let has_distance = seed % 8 == 5;
+    let plan = if has_distance { Plan::in_sites() } else { Plan::draw() };
     tell(format_args!("{plan:?}"));
-    tombolo_world::run(plan.tick, plan.delay, |outside| Box::pin(direct(plan, outside)));
+    tombolo_world::run(plan.tick, plan.delay, |outside| {
+        Box::pin(async move {
+            let director = found(plan, outside).await;
+            if has_distance { sites::direct(director).await } else { direct(director).await }
+        })
+    });
     story::end()
 }
 
-async fn direct(plan: Plan, outside: &'static Process) {
+async fn found(plan: Plan, outside: &'static Process) -> Director {
     let cluster = Cluster::new(plan, outside);
     for number in 0..cluster.plan.nodes {
         let node = cluster.add(number < cluster.plan.disks).await;
@@ -66,7 +73,7 @@ async fn direct(plan: Plan, outside: &'static Process) {
         }
     }
     spawn_local(cluster.supervise());
-    let mut director = Director {
+    Director {
         cluster,
         faults: Vec::new(),
         voters: Vec::new(),
@@ -78,7 +85,11 @@ async fn direct(plan: Plan, outside: &'static Process) {
         clocks_settle: Duration::ZERO,
         tables: Tables::default(),
         merging: Vec::new(),
-    };
+    }
+}
+
+async fn direct(mut director: Director) {
+    let cluster = director.cluster;
     director.create_databases().await;
     director.wait_until_whole().await;
     let mut clients: Vec<_> =

@@ -8,6 +8,7 @@ pub mod lock;
 mod merging;
 pub mod programs;
 mod queue;
+pub mod sites;
 
 use crate::client::{self, BOUND, Client, Miss, Outcome, field, text};
 use crate::cluster::{Cluster, Node};

@@ -1,6 +1,6 @@
 //! The state of this node, as its host and its peers are told it.
 
-use super::state::{Manager, TICK, leads};
+use super::state::{Manager, TICK};
 use crate::group::Leader;
 use crate::host::Stage;
 use crate::network::{Condition, Hello, Listed, Message};
@@ -27,7 +27,7 @@ struct Heard {
 impl Manager {
     /// Returns the leader that this node hears from.
     fn leader(&self, metrics: &Metrics) -> Option<Heard> {
-        if leads(metrics) {
+        if self.leads(metrics) {
             let tenure = Some([metrics.current_term ^ metrics.id, self.linked.1]);
             let listed =
                 |StrictMember { name, votes, up, lag, .. }| Listed { name, votes, up, lag };

@@ -1,6 +1,6 @@
 //! Changes of the members and the voters, and the handing over of the lead.
 
-use super::state::{Manager, PATIENCE, TICK, lag, leads};
+use super::state::{Manager, PATIENCE, TICK, lag};
 use crate::group::{Group, Leader};
 use crate::network::Condition;
 use crate::replica::Replica;
@@ -86,7 +86,7 @@ impl Manager {
     /// Begins the next change of the members, if this node leads and none is under way.
     pub(super) fn change_members(&mut self, replica: &Arc<Replica>, metrics: &Metrics) {
         self.note_presence(metrics);
-        if !leads(metrics) || self.changing.as_ref().is_some_and(|task| !task.is_finished()) {
+        if !self.leads(metrics) || self.changing.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
         let replica = Arc::clone(replica);

@@ -4,6 +4,7 @@ use crate::directory::Directory;
 use crate::group::Group;
 use crate::host::{Stage, Surroundings};
 use crate::network::Hello;
+use crate::replica::lease;
 use crate::rules::{self, Present, Standing};
 use crate::types::{Metrics, Seat};
 use openraft::Instant as _;
@@ -19,9 +20,6 @@ use tombolo_platform::random;
 use tombolo_status::StrictMember;
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
-
-/// Time without the acknowledgement of a majority after which a leader is not offered to requests.
-const QUORUM: Duration = Duration::from_millis(700);
 
 /// Time in which a linked node says hello, and in which a successor takes over.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
@@ -127,21 +125,23 @@ impl Manager {
                 zone: self.around.zones.get(name).cloned(),
                 votes: voters.contains(seat),
                 up: here.is_some(),
-                lag: lag(metrics, *seat).filter(|_| leads(metrics)),
+                lag: lag(metrics, *seat).filter(|_| self.leads(metrics)),
             }
         };
         let mut members: Vec<_> = metrics.membership_config.nodes().map(member).collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
         members
     }
-}
 
-/// Returns true if this node leads, and a majority has acknowledged that lately.
-pub(super) fn leads(metrics: &Metrics) -> bool {
-    let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
-    let now = TokioInstant::now();
-    let is_fresh = metrics.last_quorum_acked.is_some_and(|at| *at <= now && now - *at < QUORUM);
-    metrics.state == ServerState::Leader && (is_alone || is_fresh)
+    /// Returns true if this node leads, and a majority has acknowledged that lately.
+    pub(super) fn leads(&self, metrics: &Metrics) -> bool {
+        let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
+        let now = TokioInstant::now();
+        let longest = lease(self.group.network.has_zone) + TICK;
+        let is_fresh =
+            metrics.last_quorum_acked.is_some_and(|at| *at <= now && now - *at < longest);
+        metrics.state == ServerState::Leader && (is_alone || is_fresh)
+    }
 }
 
 /// Returns the number of a leader's entries that a member lacks.

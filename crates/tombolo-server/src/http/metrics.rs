@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use tombolo::Status;
 use tombolo::status::{
     CertificateStatus, ClockStatus, Freshness, Latencies, LinkStatus, MemberState, MemoryStatus,
-    StrictStatus, TableStatus, Verdict,
+    SiteStatus, StrictStatus, TableStatus, Verdict,
 };
 
 use crate::resp::Activity;
@@ -39,6 +39,7 @@ pub(super) fn render(status: &Status, activity: &Activity, applied: &Latencies) 
     conflicts(&mut text, &status.tables);
     clocks(&mut text, &status.clocks);
     lags(&mut text, &status.freshness);
+    sites(&mut text, &status.sites);
     if let Some(group) = &status.strict {
         strict(&mut text, group);
     }
@@ -348,6 +349,14 @@ fn lags(text: &mut Text, freshness: &Freshness) {
         if let Some(age) = member.age {
             text.sample(name, &[("node", &member.node)], age.as_secs_f64());
         }
+    }
+}
+
+fn sites(text: &mut Text, sites: &[SiteStatus]) {
+    let name = "tombolo_site_lag_seconds";
+    text.family(name, "Time for which this node has had a write that a site lacks.");
+    for site in sites {
+        text.sample(name, &[("site", &site.name)], site.lag.as_secs_f64());
     }
 }
 

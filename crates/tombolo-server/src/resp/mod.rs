@@ -252,6 +252,7 @@ async fn follow_cluster(shared: Arc<Shared>) {
         keep_saved(&shared.node, policies::TEXTS, || {}),
         keep_saved(&shared.node, SETTINGS, || shared.notifier.refresh()),
         overruled::warn(&shared),
+        sources::prepare_for_sites(&shared.node),
         shared.follow_strict_tables(),
     );
 }

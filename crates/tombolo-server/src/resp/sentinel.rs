@@ -2,7 +2,8 @@
 //!
 //! Any node could be the master. A node offers itself while it is ready and has a majority, and the
 //! offer with the lowest name wins. So all Sentinels on one side agree without a vote. A node that
-//! keeps losing its majority leaves the clients to the others.
+//! keeps losing its majority leaves the clients to the others. With zonal tables, all that holds
+//! for each site.
 //!
 //! An offer is a subscription to a private topic, whose name has the node's addresses. Linked nodes
 //! know each other's subscriptions, so an offer ends with its link or its process.
@@ -145,10 +146,13 @@ impl Sentinel {
         (sentinel, port.listener)
     }
 
-    /// Returns the offers of this node and the linked ones, the best first.
+    /// Returns the offers of this node and the linked ones, the best first. With zonal tables, only
+    /// those of its own site.
     pub(crate) fn offers(&self) -> Vec<Offer> {
         let topics = self.node.topics_beginning(OFFERS);
         let offers = topics.keys().filter_map(|topic| Offer::parse(topic));
+        let site = self.node.site_members();
+        let offers = offers.filter(|it| site.as_ref().is_none_or(|site| site.contains(&it.node)));
         let by_name: BTreeMap<_, _> = offers.map(|offer| (offer.node.clone(), offer)).collect();
         by_name.into_values().collect()
     }

@@ -6,6 +6,7 @@ use crate::clients::Work;
 use crate::model::{
     Command, Event, Id, Liberty, Reply, Stream, Streams, Witness, Writing, ids_read,
 };
+use crate::oracle::Log;
 use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
@@ -79,8 +80,8 @@ impl World {
             for (command, found) in work.commands.iter().zip(&found) {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
-                let liberty =
-                    Liberty { in_ids: !self.config.calm, is_tagged, in_deliveries, has_holes };
+                let in_ids = !self.config.calm || self.was_zonal();
+                let liberty = Liberty { in_ids, is_tagged, in_deliveries, has_holes };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
@@ -108,6 +109,10 @@ impl World {
         self.record_on_streams(process, time, Witness { has_holes, ..witness }, &model, dots)
     }
 
+    fn was_zonal(&self) -> bool {
+        self.oracle.logs.get(&self.database()).is_some_and(Log::was_zonal)
+    }
+
     pub(super) fn is_one_redis(&self) -> bool {
         self.config.calm && self.config.tables[0].consistency == Consistency::Ordered
     }
@@ -124,12 +129,20 @@ impl World {
         let is_linked = me.look(self.database(), |t| !t.lacks_members()) == Some(true);
         let peers = me.node.members().roster().may_run;
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
+        let site = self.was_zonal().then(|| me.slot % self.config.sites);
         let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {
             op.value.is_none() && Subject::of(&op.key).stream_part() == Some(StreamPart::Run)
         });
         let folds = drops_run && model.events.iter().all(|(_, event)| *event != Event::Delete);
-        let writing =
-            Writing { process, time, knew: knows, peers, has_holes, folds: folds && is_linked };
+        let writing = Writing {
+            process,
+            site,
+            time,
+            knew: knows,
+            peers,
+            has_holes,
+            folds: folds && is_linked,
+        };
         self.clients.writes.push(dots.to_vec());
         let recorded = self.clients.stream_history.record(writing, model, latest);
         for (is_seen, sight) in [(folds, Sight::RunsFolded), (has_holes, Sight::StreamWithHoles)] {

@@ -74,8 +74,10 @@ pub(super) fn remember(
     let done = truth.waiting.partition_point(|(seq, _)| *seq <= told.done_up_to);
     for (seq, links) in truth.waiting.drain(..done).collect::<Vec<_>>() {
         for (peer, link) in links {
-            // No writer waits for a peer whose link has broken since, or that is silent now.
-            let still = world.network.up(process, peer) == Some(link);
+            // No writer waits for a peer whose link has broken since, that is silent now, or that
+            // has a leader of its own since an alteration.
+            let still = world.network.up(process, peer) == Some(link)
+                && !world.are_apart(process, peer, table);
             let is_silent =
                 world.network.link(process, peer).is_some_and(|it| it.skips[it.side(process)]);
             if still && !is_silent && !world.procs[peer].has(table, Dot { origin: me, seq }) {

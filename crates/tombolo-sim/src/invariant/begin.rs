@@ -35,8 +35,8 @@ pub fn check_begin(world: &World, process: usize) -> Checked {
     Ok(())
 }
 
-/// Checks a process at the moment it opens a table.
-pub fn check_open(me: &Process, table: TableId) -> Checked {
+/// Checks a process at the moment it opens a table. `feeds` tests for a peer that must fill it.
+pub fn check_open(me: &Process, table: TableId, feeds: impl Fn(usize) -> bool) -> Checked {
     let violation = |text: &str| {
         let text = format!("n{} opened {table:?} {text}", me.slot);
         Err(Violation { invariant: "no empty table is served", slots: vec![me.slot], text })
@@ -45,7 +45,7 @@ pub fn check_open(me: &Process, table: TableId) -> Checked {
         return violation("before it had joined");
     }
     let synced = me.truth.get(&table).is_some_and(|truth| truth.synced_open);
-    let fed = me.joined_peers.values().any(|open| open.contains(&table));
+    let fed = me.joined_peers.iter().any(|(peer, open)| feeds(*peer) && open.contains(&table));
     // A table that is held apart from an island is not filled from that island.
     if fed && !synced && !me.may_hold {
         return violation("without what a linked peer's open copy has");

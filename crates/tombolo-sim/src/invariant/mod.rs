@@ -113,6 +113,7 @@ pub fn check(world: &mut World) -> Checked {
             if world.config.calm {
                 whole::note_waits(world, process, table);
             }
+            world.check_gateway(process, table)?;
             check_records(world, process, table)?;
             let told = acks::check(world, &world.procs[process], table)?;
             acks::remember(world, process, table, told)?;

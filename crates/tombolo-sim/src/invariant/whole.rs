@@ -35,7 +35,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
             format!("{:?} is shown without the rest of its transaction", op.dot)
         } else if is_gone(world, view, op) && !loss::beaters(view, op).any(|by| counts(by.dot)) {
             format!("{:?} was removed by a write ahead of its turn", op.dot)
-        } else if let Some(earlier) = followed(view, op).find(|dot| !counts(*dot)) {
+        } else if let Some(earlier) = followed(world, view, op).find(|dot| !counts(*dot)) {
             format!("{:?} is shown without {earlier:?}, which its leader had", op.dot)
         } else {
             continue;
@@ -75,11 +75,22 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
 }
 
 /// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
-fn followed<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item = Dot> + 'a {
+///
+/// An op of a zonal table does not name the ops of other sites. They precede it only on the links
+/// of its own site, from which a fault may drop them.
+fn followed<'a>(
+    world: &'a World,
+    view: &'a View<'_>,
+    op: &'a Op,
+) -> impl Iterator<Item = Dot> + 'a {
+    let writer = world.by_incarnation[&op.dot.origin];
+    let is_far = move |other| world.are_far(writer, world.by_incarnation[&other]);
+    let follows_all =
+        !view.log.was_zonal() || world.config.calm && !is_far(view.process.incarnation);
     let had = op.leader_had.iter().flat_map(VersionVector::iter);
-    let lacked = had.flat_map(|(origin, last)| {
-        (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq })
-    });
+    let lacked = had.filter(move |(origin, _)| follows_all || !is_far(*origin)).flat_map(
+        |(origin, last)| (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq }),
+    );
     lacked.filter(|dot| view.log.find(*dot).is_some_and(|op| op.leader_had.is_some()))
 }
 

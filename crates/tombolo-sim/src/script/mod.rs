@@ -7,6 +7,7 @@
 //! | command | effect |
 //! |---|---|
 //! | `declare TEXT` | sets the table's declaration for nodes that start later |
+//! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
@@ -123,6 +124,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, slots, text });
         }
         "declare" => world.config.tables[0] = declaration(&words[1..]),
+        "sites" => world.config.sites = number(1),
         "leftovers" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
             let all = words[1] == "all";

@@ -163,6 +163,7 @@ impl NodeBuilder {
             max_drift,
             begin: self.begin.clone(),
             reconnect: self.reconnect,
+            site: local.profile.site().to_owned(),
             clock_interval: self.detector.clock_interval().as_millis() as u64,
             ..Settings::new(id.clone(), address.clone())
         };

@@ -2,7 +2,7 @@
 //! it is always on: this file goes then, and with it each other branch and `strict/level15.rs`.
 
 use crate::engine::Engine;
-use tombolo_core::{DeclarationError, Policy};
+use tombolo_core::{Declaration, DeclarationError, Policy};
 use tombolo_wire::hello::PROTOCOL;
 
 impl Engine {
@@ -11,16 +11,17 @@ impl Engine {
         self.upgrade.usable_level() > 15
     }
 
-    /// Refuses a policy that level 15 lacks, unless the cluster has a higher one or may take it.
-    pub(crate) fn prepare_policy(&self, policy: &Policy) -> Result<(), DeclarationError> {
-        if !matches!(policy, Policy::Lua(_)) {
-            return Ok(());
-        }
+    /// Refuses a setting that level 15 lacks, unless the cluster has a higher one or may take it.
+    pub(crate) fn prepare_level(&self, declaration: &Declaration) -> Result<(), DeclarationError> {
+        let setting = match &declaration.policy {
+            policy @ Policy::Lua(_) => format!("policy={policy}"),
+            _ if declaration.is_zonal() => "consistency=zonal".to_owned(),
+            _ => return Ok(()),
+        };
         if self.upgrade.is_new() {
             self.take_highest_level();
         }
-        let refusal = || DeclarationError::NeedsUpgrade(policy.clone());
-        self.has_logged_catalog().then_some(()).ok_or_else(refusal)
+        self.has_logged_catalog().then_some(()).ok_or(DeclarationError::NeedsUpgrade(setting))
     }
 
     /// Makes a new cluster write the highest level, because a table needs it.

@@ -4,7 +4,7 @@
 //! writer waits until the peer has taken in every piece that was sent before its op. So the peer
 //! reports how much it has taken in, and the window allows only as much as it takes in within a few
 //! milliseconds. The window is thus small on a short path, and reaches the path's capacity on a
-//! long one.
+//! long one. There, the delay that is allowed and the growth follow the round trip.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -17,15 +17,19 @@ const LEAST: u64 = 128 * 1024;
 /// Largest size of the window, in bytes.
 const MOST: u64 = 8 * 1024 * 1024;
 
-/// Extra delay, relative to the fastest piece, above which a piece counts as having been queued.
+/// Extra delay, relative to the fastest piece, above which a piece counts as having been queued. On
+/// a long path, whose delay varies more, it is a quarter of the round trip.
 const DELAY: Duration = Duration::from_millis(2);
 
 /// Time for which the fastest piece serves as the baseline. The baseline is then measured again,
 /// because the path may have become slower.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Growth of the window, in bytes, for each piece that was not delayed.
+/// Growth of the window, in bytes, for each piece that was not delayed. It is repeated for each
+/// [`STEP`] of the round trip, up to [`STEPS`] times.
 const GROWTH: u64 = 16 * 1024;
+const STEP: Duration = Duration::from_millis(10);
+const STEPS: u32 = 6;
 
 /// Window of the pieces on their way to one peer.
 pub(crate) struct InFlight {
@@ -37,6 +41,9 @@ struct Flow {
     sent: u64,
     taken: u64,
     window: u64,
+    /// The value of `sent` when the window was last full.
+    full_at: u64,
+    shrunk: Instant,
     /// Time that the fastest piece took, and the start of the period that it was measured in.
     least: (Duration, Instant),
     /// Pieces that the peer has not taken in yet: the value of `sent` after each, and the time of
@@ -47,7 +54,15 @@ struct Flow {
 impl Default for InFlight {
     fn default() -> InFlight {
         let least = (Duration::MAX, Instant::now());
-        let flow = Flow { sent: 0, taken: 0, window: LEAST, least, ends: VecDeque::new() };
+        let flow = Flow {
+            sent: 0,
+            taken: 0,
+            window: LEAST,
+            full_at: 0,
+            shrunk: least.1,
+            least,
+            ends: VecDeque::new(),
+        };
         InFlight { flow: Mutex::new(flow) }
     }
 }
@@ -65,7 +80,24 @@ impl Flow {
             *since = Instant::now();
         }
         *least = took.min(*least);
-        took > *least + DELAY
+        took > *least + DELAY.max(*least / 4)
+    }
+
+    /// Adapts the window to the newest of some `pieces`, which ends at `end` and `took` a time.
+    fn adapt(&mut self, pieces: u64, end: u64, took: Duration) {
+        let has_waited = self.has_waited(took);
+        let (round_trip, _) = self.least;
+        // The pieces of the next round trip still show the old window.
+        if has_waited && self.shrunk.elapsed() >= round_trip {
+            // An oversized window delays writers, while a small one only slows the sync.
+            self.window = (self.window / 8 * 7).max(LEAST);
+            self.shrunk = Instant::now();
+        }
+        // Only a full window grows: otherwise the window was not the limit.
+        if !has_waited && end <= self.full_at {
+            let steps = (round_trip.div_duration_f32(STEP) as u32).clamp(1, STEPS);
+            self.window = (self.window + pieces * u64::from(steps) * GROWTH).min(MOST);
+        }
     }
 }
 
@@ -81,6 +113,9 @@ impl InFlight {
         flow.sent += bytes;
         let end = flow.sent;
         flow.ends.push_back((end, Instant::now()));
+        if flow.is_full() {
+            flow.full_at = end;
+        }
     }
 
     /// Notes that the peer has taken in `bytes` bytes since the link came up. Returns true if that
@@ -89,21 +124,11 @@ impl InFlight {
         let mut flow = self.flow.lock();
         let was_full = flow.is_full();
         flow.taken = flow.taken.max(bytes);
-        let mut took = None;
         // One report may cover several pieces. The newest of them shows the present delay.
-        while let Some((end, sent)) = flow.ends.front().copied()
-            && end <= bytes
-        {
-            flow.ends.pop_front();
-            took = Some(sent.elapsed());
-        }
-        match took.map(|took| flow.has_waited(took)) {
-            // An oversized window delays writers, while a small one only slows the sync. So the
-            // window shrinks faster than it grows.
-            Some(true) => flow.window = (flow.window / 8 * 7).max(LEAST),
-            // Only a full window grows: otherwise the window was not the limit.
-            Some(false) if was_full => flow.window = (flow.window + GROWTH).min(MOST),
-            _ => {}
+        let pieces = flow.ends.partition_point(|(end, _)| *end <= bytes);
+        let newest = flow.ends.drain(..pieces).next_back();
+        if let Some((end, sent)) = newest {
+            flow.adapt(pieces as u64, end, sent.elapsed());
         }
         was_full && !flow.is_full()
     }
@@ -127,6 +152,23 @@ mod tests {
         assert!(pieces.have_room(), "the window has grown");
         assert!(!pieces.taken(u64::MAX), "there was room before");
         assert!(pieces.have_room());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_path_with_jitter_is_filled_within_a_few_round_trips() {
+        let pieces = InFlight::default();
+        let piece = LEAST / 4;
+        let mut sent = 0;
+        for jitter in [0, 9, 4, 10] {
+            let taken = sent;
+            while pieces.have_room() {
+                pieces.sent(piece);
+                sent += 1;
+            }
+            tokio::time::advance(Duration::from_millis(80 + jitter)).await;
+            (taken + 1..=sent).for_each(|count| _ = pieces.taken(count * piece));
+        }
+        assert_eq!(pieces.flow.lock().window, MOST);
     }
 
     #[test]

@@ -18,6 +18,11 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
+    /// Returns the first part of the zone. All nodes without a zone have the empty one.
+    pub(crate) fn site(&self) -> &str {
+        self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()
+    }
+
     /// Returns the number for the name of a function.
     pub(crate) fn number_of(function: &str) -> u32 {
         tombolo_core::TableId::of(function).0 as u32

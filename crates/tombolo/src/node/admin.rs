@@ -61,7 +61,7 @@ impl<'n> Admin<'n> {
             let old = table.declaration();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
-            self.node.engine().prepare_policy(&new.policy).map_err(AdminError::Invalid)?;
+            self.node.engine().prepare_level(&new).map_err(AdminError::Invalid)?;
             // A program declares its typed tables without naming their encoding.
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
@@ -76,7 +76,7 @@ impl<'n> Admin<'n> {
             }
             if !self.is_logged(&table) {
                 let name = table.shared.declared_name();
-                return self.node.engine().command(|node, _| node.alter(name, new));
+                return self.node.engine().command(|node, now| node.alter(now, name, new));
             }
             old.check_alteration(name, &new)?;
             if old == new {

@@ -73,7 +73,8 @@ impl Node {
     }
 
     /// Returns the name of this node's leader: the lowest name among this node and those that it is
-    /// linked with. In a network split, every island has its own leader.
+    /// linked with. In a network split, every island has its own leader. With
+    /// [zonal](crate::Consistency::Zonal) tables, every site has.
     pub fn leader(&self) -> String {
         self.engine().driver().lock().leader_name().to_owned()
     }

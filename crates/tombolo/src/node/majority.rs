@@ -1,4 +1,5 @@
-//! The one answer to whether a node serves, which at most one side of a split gives.
+//! The one answer to whether a node serves, which at most one side of a split gives: in the
+//! cluster, or in each site.
 
 use crate::node::Node;
 
@@ -6,7 +7,10 @@ impl Node {
     /// Returns `None` if this node has a majority, and otherwise the reason, as readable text. The
     /// node serves the tables that merge either way.
     ///
-    /// In a cluster with strict tables, a node has a majority while it serves them. That outlasts
+    /// In a cluster with a [zonal](crate::Consistency::Zonal) table, only the members of this
+    /// node's site count. So a site that is cut off serves, although its strict tables refuse.
+    ///
+    /// In any other cluster with strict tables, a node has a majority while it serves them. That outlasts
     /// the election of a leader.
     ///
     /// Otherwise it must be linked with more than half of the [members](Node::members), itself
@@ -17,7 +21,8 @@ impl Node {
     /// node that returns from a split first gets the writes that it has missed.
     pub fn lacks_majority(&self) -> Option<String> {
         let engine = self.engine();
-        let has_voters = self.handle.strict.has_tables();
+        let site = self.site_members();
+        let has_voters = site.is_none() && self.handle.strict.has_tables();
         if let Some(why) = self.handle.strict.outage().filter(|_| has_voters) {
             engine.membership().note_cut_off();
             return Some(format!("the strict tables are not served: {why}"));
@@ -31,6 +36,7 @@ impl Node {
                 others.filter(|it| if has_voters { it.linked } else { !it.has_surely_ended() });
             members.extend(counted.map(|known| known.member.id.name.clone()));
         }
+        members.retain(|name| site.as_ref().is_none_or(|site| site.contains(name)));
         members.sort();
         let absent = engine.membership().absent_majority(
             engine.tables(),
@@ -47,5 +53,21 @@ impl Node {
                 absent.join(", ")
             )
         })
+    }
+
+    /// Returns the names of the members in this node's site, itself included, as far as it has met
+    /// them. `None` unless the cluster has a zonal table and several sites.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn site_members(&self) -> Option<Vec<String>> {
+        let engine = self.engine();
+        let sites = engine.membership().sites();
+        let own = sites.get(self.name())?;
+        let near = sites.iter().filter(|(_, site)| *site == own).map(|(name, _)| name.clone());
+        let near: Vec<String> = near.collect();
+        // After a restart, the members that are cut off have no known site.
+        let node = engine.driver().lock_for(None);
+        let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
+        let has_others = node.members().others().any(|known| is_far(&known.member.id.name));
+        (has_others && node.has_zonal_tables()).then_some(near)
     }
 }

@@ -221,7 +221,7 @@ impl Node {
         declaration: Declaration,
     ) -> Result<RawTable, CreateError> {
         check_table(name, &declaration)?;
-        self.engine().prepare_policy(&declaration.policy).map_err(CreateError::Invalid)?;
+        self.engine().prepare_level(&declaration).map_err(CreateError::Invalid)?;
         loop {
             if self.raw_table(name).is_none() {
                 self.handle.strict.look_up(name, self.ack.1).await?;

@@ -5,6 +5,7 @@ mod fragments;
 mod members;
 mod paths;
 pub(crate) mod readiness;
+mod sites;
 mod verdict;
 
 use crate::clock::{moment, steady, steady_moment};
@@ -92,6 +93,7 @@ pub(crate) fn of(
         links: links(engine, &link_views, &lags),
         discovery: discovery::of(engine, &members),
         members,
+        sites: sites::of(engine),
         tables,
         refusals: engine.admission().refusals(),
         cuts: engine.admission().gate().cuts(),

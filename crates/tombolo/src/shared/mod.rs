@@ -318,7 +318,7 @@ impl SharedTable {
         let mut machine = self.machine.lock();
         machine.table_mut().set_wall(self.now());
         let result = step(machine.table_mut());
-        machine.drop_detached();
+        machine.follow_peers();
         // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
         // values (rule 9).
         if self.is_writable() {

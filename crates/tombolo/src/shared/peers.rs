@@ -5,35 +5,55 @@ use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use std::sync::Arc;
 use tombolo_core::{Arrival, Incarnation, Message, OpRef};
+use tombolo_wire::DecodeError;
 
 impl SharedTable {
-    /// Takes in a batch of the peer `from`. Readers see all of it or nothing.
-    pub(crate) fn take_in_batch(&self, from: Incarnation, ops: &[OpRef<'_>]) -> Arrival {
+    /// Takes in the `ops` of a batch that came in `frame` from the peer `from`, and passes it on if
+    /// that is due. Readers see all of it or nothing.
+    pub(crate) fn take_in_batch(
+        &self,
+        (origin, from): (Incarnation, Incarnation),
+        ops: &[OpRef<'_>],
+        frame: &[u8],
+    ) -> Arrival {
         let mut machine = self.machine.lock();
         machine.table_mut().set_wall(self.now());
-        machine.table_mut().take_in_batch(from, ops)
+        let (arrival, is_passed) = machine.take_in(from, ops, true);
+        if is_passed {
+            machine.pass_on((origin, from), &[frame]);
+            self.mesh().schedule_flush();
+        }
+        arrival
     }
 
-    /// Applies ops of the peer `from` under one hold of the lock. `feed` supplies them in their
-    /// order. Returns [`Arrival::InOrder`] only if every op followed the one before it.
-    pub(crate) fn take_in<E>(
+    /// Does the same for frames of single ops, under one hold of the lock. Returns
+    /// [`Arrival::InOrder`] only if every op followed the one before it.
+    pub(crate) fn take_in(
         &self,
-        from: Incarnation,
-        feed: impl FnOnce(&mut dyn FnMut(&OpRef<'_>)) -> Result<(), E>,
-    ) -> Result<Arrival, E> {
+        (origin, from): (Incarnation, Incarnation),
+        frames: &[&[u8]],
+    ) -> Result<Arrival, DecodeError> {
         let mut machine = self.machine.lock();
         machine.table_mut().set_wall(self.now());
-        let mut arrival = Arrival::InOrder;
-        feed(&mut |op| {
+        let mut worst = Arrival::InOrder;
+        let mut passed = Vec::new();
+        let mut replaces = Vec::new();
+        for frame in frames {
+            let (_, op) = tombolo_wire::decode_op(frame, origin, &mut replaces)?;
             if op.entry.mark.outcome {
                 self.declared.judging().yield_to_peer();
             }
-            match machine.table_mut().take_in(from, op) {
-                Arrival::InOrder => {}
-                other => arrival = other,
+            let (arrival, is_passed) = machine.take_in(from, std::slice::from_ref(&op), false);
+            passed.extend(is_passed.then_some(*frame));
+            if arrival != Arrival::InOrder {
+                worst = arrival;
             }
-        })?;
-        Ok(arrival)
+        }
+        if !passed.is_empty() {
+            machine.pass_on((origin, from), &passed);
+            self.mesh().schedule_flush();
+        }
+        Ok(worst)
     }
 
     /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they

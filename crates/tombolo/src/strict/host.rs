@@ -36,9 +36,14 @@ pub(crate) fn start(
     dir: Option<PathBuf>,
     names: BTreeSet<String>,
 ) -> Arc<Strict> {
+    let has_zone = engine.admission().local().profile.zone.is_some();
     let strict = Arc::new_cyclic(|strict| Strict {
         engine: Arc::clone(engine),
-        group: Arc::new(Group::new(engine.me().name.clone(), Arc::new(Node(Weak::clone(strict))))),
+        group: Arc::new(Group::new(
+            engine.me().name.clone(),
+            has_zone,
+            Arc::new(Node(Weak::clone(strict))),
+        )),
         reign: watch::Sender::default(),
         applied: watch::Sender::default(),
         claimed: watch::Sender::default(),

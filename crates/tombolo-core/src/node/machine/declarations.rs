@@ -158,6 +158,7 @@ impl<T: Tables> Node<T> {
     /// If there is no such table, or the alteration is not allowed.
     pub fn alter(
         &mut self,
+        now: Millis,
         name: &str,
         declaration: Declaration,
     ) -> Result<Vec<Effect>, AdminError> {
@@ -168,6 +169,9 @@ impl<T: Tables> Node<T> {
             let epochs = known.epochs.after(&known.declaration);
             let epochs = epochs.ok_or_else(|| AdminError::TooOften(name.into()))?;
             self.cx.adopt(home, &declaration, &epochs);
+            // The leader of a site must not go on as that of an ordered table, even until a tick.
+            let fragments = self.cx.catalog.fragments(home);
+            self.leaders.drive(&mut self.cx, &self.replication, now, &fragments);
         }
         Ok(self.cx.effects.take())
     }

@@ -83,10 +83,10 @@ impl<T: Tables> Node<T> {
     fn on_event(&mut self, now: Millis, event: Event) {
         let Node { cx, replication, leaders, membership, .. } = self;
         match event {
-            Event::Linked { peer, members } => {
+            Event::Linked { peer, site, members } => {
                 self.meetings.begin(cx, now, &peer, &members);
                 membership.on_linked(cx, replication, now, &peer, &members);
-                cx.link(now, peer);
+                cx.link(now, peer, &site);
             }
             Event::Unlinked { peer, closed } => self.on_unlinked(now, &peer, closed),
             Event::Received { from, message } => self.on_message(now, from, message),
@@ -185,6 +185,7 @@ impl<T: Tables> Node<T> {
                 }
                 // Reports that are passed on say nothing of the peer itself.
                 if about == from {
+                    self.replication.on_own_report(&self.cx, table, from);
                     self.holding(now).on_standing(from, table);
                 }
             }
@@ -234,7 +235,7 @@ impl<T: Tables> Node<T> {
         self.replication.tick(&mut self.cx, now, &synced, |peer, id| self.holds.is_short(peer, id));
         self.holding(now).tick(&awake);
         if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
-            self.replication.report(&mut self.cx, &synced);
+            self.replication.report(&mut self.cx, now, &synced);
             awake.into_iter().for_each(|table| self.end_turn(table));
         }
     }

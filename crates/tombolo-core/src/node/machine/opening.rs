@@ -4,6 +4,7 @@ use super::Node;
 use crate::id::TableId;
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
+use crate::node::links::Link;
 use crate::node::view::Unready;
 use crate::time::Millis;
 use alloc::vec::Vec;
@@ -111,15 +112,23 @@ impl<T: Tables> Node<T> {
             !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
         // The peer that does not fit into the memory may have the only open copy (rule 19).
         let is_short = self.holds.peers(id).any(|peer| self.holds.is_short(peer, id));
-        let is_whole = state.is_filled(&self.cx) || nobody;
+        let is_whole = state.is_filled(&self.cx) || nobody || self.is_filled_in_site(id);
         !awaits && if is_short { state.has_synced_with_open() } else { is_whole }
+    }
+
+    /// Returns true if the table needs only the peers of this site, and is synced with them.
+    fn is_filled_in_site(&self, id: TableId) -> bool {
+        let state = &self.replication[id];
+        let mut near = state.peers().filter(|peer| !self.cx.is_far(id, *peer));
+        self.cx.catalog[id].opens_in_its_site() && near.all(|peer| state.is_synced_with(peer))
     }
 
     /// Returns true if some linked peer has not declared the table yet, and may still do so.
     fn awaits_declaration(&self, now: Millis, id: TableId) -> bool {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
-        self.cx.links.iter().any(|(peer, link)| {
+        let counts = |link: &Link| !(link.is_far && known.opens_in_its_site());
+        self.cx.links.iter().filter(|(_, link)| counts(link)).any(|(peer, link)| {
             // While a hold is undecided, the peer may turn out to be the one that fills this table.
             let has_declared = state.has_peer(peer)
                 // The first write must wait for a peer whose declaration gives way.

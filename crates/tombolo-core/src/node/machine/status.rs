@@ -54,9 +54,24 @@ impl<T: Tables> Node<T> {
         self.holds.is_rehearsal()
     }
 
-    /// Name of the node that writes outcomes, as far as this node knows.
+    /// Returns true if the cluster has a zonal table, so that each site serves its own clients.
+    pub fn has_zonal_tables(&self) -> bool {
+        self.cx.catalog.iter().any(|(_, known)| known.declaration.is_zonal())
+    }
+
+    /// The lowest name among this node and its joined peers. With zonal tables, only the peers of
+    /// its own site count.
     pub fn leader_name(&self) -> &str {
-        &self.cx.resolver().name
+        let is_zonal = self.has_zonal_tables();
+        let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_far(peer.incarnation()));
+        &self.cx.joined_peers().filter(counts).fold(&self.cx.settings.id, Ord::min).name
+    }
+
+    /// Milliseconds for which this node has had a write that `member` has not reported, in any
+    /// table that merges. Only a node with a site keeps track of that.
+    pub fn lag_of(&self, member: Incarnation, now: Millis) -> u64 {
+        let lag = |id| self.replication[id].lag_of(&self.cx, id, member, now);
+        self.cx.catalog.ids().map(lag).max().unwrap_or(0)
     }
 
     /// The links that are up.
@@ -132,13 +147,14 @@ impl<T: Tables> Node<T> {
     fn view(&self, id: TableId) -> TableView {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
+        let is_missing = |peer: &Incarnation| !state.has_content_of(&self.cx, id, *peer);
         TableView {
             id,
             name: known.name.clone(),
             fragment: known.fragment,
             declaration: known.declaration.clone(),
             writable: known.writable,
-            missing: self.partners(id).filter(|peer| !state.is_synced_with(*peer)).collect(),
+            missing: self.partners(id).filter(is_missing).collect(),
             strangers: self.leaders.strangers(id).collect(),
             mismatches: known
                 .mismatches
@@ -168,13 +184,16 @@ impl<T: Tables> Node<T> {
     /// The linked peers with which a table is not synced, for any reason. All linked peers if there
     /// is no such table.
     pub fn apart_from(&self, table: TableId) -> Vec<Incarnation> {
-        let is_synced =
-            |peer| self.cx.catalog.has(table) && self.replication[table].is_synced_with(peer);
+        let is_synced = |peer| {
+            self.cx.catalog.has(table)
+                && self.replication[table].has_content_of(&self.cx, table, peer)
+        };
         self.cx.links.peers().filter(|peer| !is_synced(*peer)).collect()
     }
 
     /// Returns true if every open table has the writes that the linked `peer` made before its
-    /// latest message. Tables that take nothing from the peer do not count.
+    /// latest message. Tables that take nothing from the peer do not count, nor do zonal ones
+    /// for a peer in another site.
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
         self.cx.catalog.iter().all(|(id, known)| {
             !known.writable
@@ -182,6 +201,7 @@ impl<T: Tables> Node<T> {
                 || known.mismatches.contains_key(&peer)
                 || self.holds.has(peer, id)
                 || self.cx.is_paused(id)
+                || self.cx.is_far(id, peer)
                 || self.replication[id].is_synced_with(peer)
                     && self.cx.catalog.with(id, |table| table.is_current(peer))
         })

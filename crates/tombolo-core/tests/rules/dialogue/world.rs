@@ -135,7 +135,8 @@ impl World {
     }
 
     fn alter(&mut self, name: &str, table: &str, declaration: Declaration) {
-        match self.node(name).node.alter(table, declaration) {
+        let now = self.now;
+        match self.node(name).node.alter(now, table, declaration) {
             Ok(effects) => self.carry_out(name, effects),
             Err(error) => self.tell(name, &format!("refuses: {error}")),
         }
@@ -170,7 +171,7 @@ impl World {
         });
         for ((name, peer), (id, members)) in ends.into_iter().zip(told) {
             self.lanes.insert((name.to_string(), peer.to_string()), VecDeque::new());
-            self.event(name, Event::Linked { peer: id.clone(), members });
+            self.event(name, Event::Linked { peer: id.clone(), site: String::new(), members });
             if self.node(name).dialling.remove(peer) {
                 let dialled = Event::Dialled { address: peer.to_string(), met: Met::Node(id) };
                 self.event(name, dialled);

@@ -28,12 +28,12 @@ pub(super) const ROWS: &[Row] = &[
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
          [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] \
-         [CONSISTENCY eventual|ordered|strict] [MAX_MEMORY bytes] [EVICT policy] \
+         [CONSISTENCY eventual|ordered|zonal|strict] [MAX_MEMORY bytes] [EVICT policy] \
          [ENCODING bytes|typed] [INDEX number]",
         "Creates a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(alter), Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
         "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
-         [CONSISTENCY eventual|ordered] [MAX_MEMORY bytes|0] [EVICT policy]",
+         [CONSISTENCY eventual|ordered|zonal] [MAX_MEMORY bytes|0] [EVICT policy]",
         "Alters a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(drop), Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
         "Drops a table with all its records, on every node.").scope(|_| Scope::Named(2))),
@@ -393,7 +393,7 @@ mod tests {
             ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
             ("tombolo create a fragments 0", "a table has 1 to 64 fragments, not 0"),
             ("tombolo create a fragments many", "FRAGMENTS 'many' is not a number"),
-            ("tombolo create a consistency quorum", "eventual, ordered or strict"),
+            ("tombolo create a consistency quorum", "eventual, ordered, zonal or strict"),
             ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
             ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),
             ("tombolo create a max_memory all", "MAX_MEMORY 'all' is not a memory value"),

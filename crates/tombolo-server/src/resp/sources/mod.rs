@@ -13,7 +13,7 @@ use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::{Route, ScriptKind, Spec};
 use tombolo_redis::{Source, lua, spec};
 
-pub(crate) use scripts::{Scripts, load, note_use};
+pub(crate) use scripts::{Scripts, load, note_use, prepare_for_sites};
 
 use super::libraries::{self, Loaded};
 use super::session::Session;

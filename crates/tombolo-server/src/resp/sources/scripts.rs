@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tombolo::raw::{RawTable, Value, cluster_time};
-use tombolo::{Node, Receipt};
+use tombolo::{Ack, Node, Receipt};
 use tombolo_data::Allowance;
 use tombolo_redis::lua::{self, Limits};
 use tombolo_redis::protocol::Failure;
@@ -26,6 +26,8 @@ const MOST_LOADED: usize = 10_000;
 const MOST_CACHED: usize = 1_000;
 /// Time for which a script sent with EVAL is kept after its last use.
 const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Time for which a client of a zonal table waits until its site has a script.
+const NEIGHBOURS: Duration = Duration::from_millis(500);
 /// Memory of a stored script beside its text, in bytes.
 const OVERHEAD: usize = 128;
 /// Number of deleted scripts that a member has not confirmed, from which EVAL stores no more.
@@ -91,8 +93,24 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> Done {
         return Err(is_full());
     }
     let receipt = table.insert(sha1.as_bytes(), text, None).map_err(failure::of_write)?;
-    session.writes.wrote(&table, receipt);
+    let node = &session.shared.node;
+    let Some(site) = node.site_members().filter(|_| session.table.declaration().is_zonal()) else {
+        session.writes.wrote(&table, receipt);
+        return Ok(());
+    };
+    // The nodes of this site answer first. If one does not, its clients load the script again.
+    let neighbours = table.info().other_nodes.into_iter().filter(|name| site.contains(name));
+    let _ = table.acknowledged(receipt, Ack::Count(1 + neighbours.count()), NEIGHBOURS).await;
+    session.writes.settled(&table, Some(receipt));
     Ok(())
+}
+
+/// Creates the table of the scripts once the cluster has zonal tables and several sites. That waits
+/// for all sites, which the first script must not.
+pub(crate) async fn prepare_for_sites(node: &Node) {
+    while node.site_members().is_none() || !node.has_joined() || table(node).await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Keeps a script that came with EVAL, so that the client can use EVALSHA the next time. If it is

@@ -11,6 +11,8 @@ use std::ops::RangeInclusive;
 pub(crate) struct Writing {
     /// The process that committed it.
     pub(crate) process: usize,
+    /// The site of that process, if each has its own leader.
+    pub(crate) site: Option<usize>,
     pub(crate) time: u64,
     /// The writer's knowledge of each earlier transaction.
     pub(crate) knew: Vec<Known>,
@@ -253,7 +255,7 @@ impl StreamHistory {
     }
 
     /// Checks the ids that `XREAD` has returned after the id `from`. None may follow a gap in which
-    /// its writer had an entry that stays.
+    /// its writer had an entry that stays, except for one that another site has added.
     pub(crate) fn check_read(
         &self,
         witness: &Witness,
@@ -272,7 +274,11 @@ impl StreamHistory {
             let is_it = |it: &&Entry| it.id == id && it.value == stream.entries[&id];
             let read = key.entries.iter().find(is_it).expect("a shown entry was added");
             let between = key.entries.iter().filter(|it| from < it.id && it.id < id && !it.is_copy);
-            let mut earlier = between.filter(|it| self.knew(read.at, it.at) == Known::Wholly);
+            let site = |entry: &Entry| self.writings[entry.at.by].site;
+            let is_near =
+                |it: &&Entry| site(it).zip(site(read)).is_none_or(|(one, two)| one == two);
+            let known = between.filter(|it| self.knew(read.at, it.at) == Known::Wholly);
+            let mut earlier = known.filter(is_near);
             let is_judged = !self.writings[read.at.by].has_holes
                 && !key.entries.iter().any(|it| it.is_copy && it.id == id);
             if let Some(skipped) =

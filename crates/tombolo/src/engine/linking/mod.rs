@@ -45,13 +45,14 @@ impl Engine {
         tracing::info!(peer = link.peer.name, address, "linked");
         self.forget_name_refusal(Duration::ZERO);
         self.upgrade.meet(&self.links, level, profile.is_new);
+        let site = profile.site().to_owned();
         self.membership.set_profile(&link.peer.name, Some(profile));
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.
         self.links.add(&link);
         self.upgrade.tell_releases(&link);
         // Before `Linked`, so that the peer knows the strict tables before it opens others.
         self.links.greet_strict(&link);
-        self.handle(Event::Linked { peer: link.peer.clone(), members });
+        self.handle(Event::Linked { peer: link.peer.clone(), site, members });
         self.with_swim(|swim| swim.announce_to(&link.peer, &address));
         self.links.topics().linked(&link);
         // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,

@@ -129,7 +129,9 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
         } else {
             let mut replaces = Vec::new();
             match tombolo_wire::decode_frame(first, origin, &mut replaces)? {
-                Frame::Batch { table, ops } => take_in_batch(engine, link, table, &ops),
+                Frame::Batch { table, ops } => {
+                    take_in_batch(engine, link, (table, origin), &ops, first)
+                }
                 Frame::Relayed { origin, frames } if origin != engine.me().incarnation() => {
                     relayed = (origin, frames);
                     continue;
@@ -153,7 +155,6 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
             }
         };
         let Some(table) = taken else { continue };
-        engine.links.pass_on(&table, (origin, link.incarnation), ops);
         if !touched.iter().any(|known| Arc::ptr_eq(known, &table)) {
             touched.push(table);
         }
@@ -188,15 +189,7 @@ fn take_in_ops(
     // the time under the lock a third shorter.
     let keys = frames.iter().filter_map(|frame| tombolo_wire::op_key(frame));
     table.records().touch(keys.map(|(_, key)| key));
-    let from = link.incarnation;
-    let arrival = table.take_in(from, |take| -> Result<(), LaneError> {
-        let mut replaces: Vec<Dot> = Vec::new();
-        for frame in frames {
-            let (_, op) = tombolo_wire::decode_op(frame, origin, &mut replaces)?;
-            take(&op);
-        }
-        Ok(())
-    })?;
+    let arrival = table.take_in((origin, link.incarnation), frames)?;
     arrived(engine, link, &table, arrival);
     Ok(Some(table))
 }
@@ -205,8 +198,9 @@ fn take_in_ops(
 fn take_in_batch(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
-    table: TableId,
+    (table, origin): (TableId, Incarnation),
     ops: &[OpRef<'_>],
+    frame: &[u8],
 ) -> Option<Arc<SharedTable>> {
     let table = engine.table(table)?;
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
@@ -219,7 +213,7 @@ fn take_in_batch(
             let make_room = |some: &[_]| table.peek(|machine| machine.make_room_for(some.len()));
             _ = ops.chunks(BATCH).all(make_room);
         }
-        table.take_in_batch(link.incarnation, ops)
+        table.take_in_batch((origin, link.incarnation), ops, frame)
     });
     arrived(engine, link, &table, arrival);
     Some(table)

@@ -2,11 +2,15 @@
 
 use super::lines::Lines;
 use crate::mesh::link::Link;
+use crate::mesh::packets::Packet;
 use crate::mesh::send_ops;
 use crate::shared::lists::{Entrance, Lists};
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{Budget, Evict, Millis, OpRef, Overruns, Sweep, Table, TableId};
+use tombolo_core::{
+    Arrival, Budget, Evict, Incarnation, Millis, OpRef, Overruns, Sweep, Table, TableId,
+};
 use tombolo_data::{Keyspace, Outbox, Rules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
@@ -32,7 +36,9 @@ pub(in crate::shared) struct Machine {
 pub(in crate::shared) struct Peers {
     table: TableId,
     links: Vec<Arc<Link>>,
-    /// Their sorted names. The list is shared, because each fully acknowledged write returns it.
+    /// The links that get this node's ops: all but those to the followers in other sites.
+    receivers: Vec<Arc<Link>>,
+    /// The sorted names of all peers. The list is shared, because each fully acknowledged write returns it.
     names: Arc<[String]>,
     /// Ops that are not queued yet.
     outgoing: Ops,
@@ -42,13 +48,13 @@ pub(in crate::shared) struct Peers {
 
 impl Outbox for Peers {
     fn add(&mut self, op: &OpRef<'_>) {
-        if !self.links.is_empty() {
+        if !self.receivers.is_empty() {
             self.outgoing.add(self.table, op);
         }
     }
 
     fn send(&mut self, seq: u64, is_batch: bool) {
-        send_ops(&mut self.outgoing, is_batch, &self.links);
+        send_ops(&mut self.outgoing, is_batch, &self.receivers);
         self.last = Some(seq);
     }
 }
@@ -96,6 +102,7 @@ impl Machine {
             peers: Peers {
                 table: id,
                 links: Vec::new(),
+                receivers: Vec::new(),
                 names: Arc::default(),
                 outgoing,
                 last: None,
@@ -173,14 +180,60 @@ impl Machine {
             links.retain(|other| other.incarnation != link.incarnation);
             links.push(Arc::clone(link));
         });
+        self.choose_receivers();
         self.table.attach(link.incarnation)
     }
 
-    /// Drops the links of the peers that the core has detached. They must get no further ops.
-    pub(in crate::shared) fn drop_detached(&mut self) {
-        if self.peers.links.len() > self.table.contacts().count() {
+    /// Makes the ops go to the peers that the core has chosen. A detached one must get no more.
+    pub(in crate::shared) fn follow_peers(&mut self) {
+        let has_detached = self.peers.links.len() > self.table.contacts().count();
+        if has_detached {
             self.peers
                 .change(|links| links.retain(|link| self.table.is_attached(link.incarnation)));
+        }
+        let linked = self.peers.links.iter().map(|link| link.incarnation);
+        let chosen = linked.filter(|peer| self.table.sends_to(*peer));
+        if !chosen.eq(self.peers.receivers.iter().map(|link| link.incarnation)) {
+            self.choose_receivers();
+        }
+    }
+
+    fn choose_receivers(&mut self) {
+        let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation));
+        self.peers.receivers = chosen.cloned().collect();
+    }
+
+    /// Takes in the ops of one frame of the peer `from`. Returns true if the frame is to be
+    /// [passed on](Machine::pass_on).
+    #[inline]
+    pub(in crate::shared) fn take_in(
+        &mut self,
+        from: Incarnation,
+        ops: &[OpRef<'_>],
+        is_batch: bool,
+    ) -> (Arrival, bool) {
+        let Some(first) = ops.first() else { return (Arrival::InOrder, false) };
+        let arrival = match is_batch {
+            true => self.table.take_in_batch(from, ops),
+            false => self.table.take_in(from, first),
+        };
+        if arrival == Arrival::InOrder {
+            ops.iter().for_each(|op| self.keyspace.note_op(&self.table, op));
+        }
+        (arrival, !self.table.relays(first.entry.dot.origin, from, arrival).is_empty())
+    }
+
+    /// Queues frames of ops for the peers that follow the leader through this node. That needs the
+    /// lock, so that they stay ahead of this node's next op.
+    pub(in crate::shared) fn pass_on(
+        &self,
+        (origin, from): (Incarnation, Incarnation),
+        frames: &[&[u8]],
+    ) {
+        let children = self.table.relays(origin, from, Arrival::InOrder);
+        let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
+        for link in self.peers.links.iter().filter(|link| children.contains(&link.incarnation)) {
+            link.data.push_ops(&packet, frames.len() as u64);
         }
     }
 

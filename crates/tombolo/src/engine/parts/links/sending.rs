@@ -1,12 +1,9 @@
-//! Sending on the links: messages of the node machine, pieces of syncs, dumps and relayed ops.
+//! Sending on the links: messages of the node machine, pieces of syncs, and dumps.
 
 use super::Links;
 use crate::engine::parts::tables::Tables;
 use crate::mesh::link::Link;
-use crate::mesh::packets::Packet;
 use crate::mesh::throttle::Throttle;
-use crate::shared::SharedTable;
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Incarnation, Message};
@@ -86,24 +83,6 @@ impl Links {
     /// Returns the pause before the next piece of a sync, if the bandwidth is used up.
     pub(in crate::engine) fn pause_of_syncs(&self) -> Option<Duration> {
         self.throttle.as_ref().and_then(Throttle::wait)
-    }
-
-    /// Passes ops that came from a peer on to the nodes that follow their origin through this one.
-    pub(in crate::engine) fn pass_on(
-        &self,
-        table: &SharedTable,
-        (origin, from): (Incarnation, Incarnation),
-        frames: &[&[u8]],
-    ) {
-        let children = table.peek(|machine| machine.relays(origin, from).to_vec());
-        if children.is_empty() {
-            return;
-        }
-        let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
-        for link in children.into_iter().filter_map(|child| self.mesh.link(child)) {
-            link.data.push_ops(&packet, frames.len() as u64);
-        }
-        self.mesh.schedule_flush();
     }
 
     /// Answers the peer's requests for dumps for as long as the link is up.

@@ -17,6 +17,9 @@ const WATCHED: u64 = 10_000;
 /// Age in milliseconds from which a peer is pinged, if the program has ever asked for the age.
 const OLD: u64 = 1_000;
 
+/// Milliseconds within which a node reports its writes.
+const REPORTED: u64 = 200;
+
 /// Freshness data of a member that is the same for all tables.
 struct Peer {
     incarnation: Incarnation,
@@ -73,11 +76,16 @@ impl Membership {
             let apart = driver.lock().apart_from(table.id());
             table.with(|machine| {
                 for (peer, age) in peers.iter().zip(&mut ages).filter(|(peer, _)| peer.reachable) {
-                    let current = machine.is_current(peer.incarnation);
+                    let is_relayed = machine.gateway_to(peer.incarnation).is_some();
+                    let current = is_relayed || machine.is_current(peer.incarnation);
                     let known = current && !apart.contains(&peer.incarnation);
                     // The peer may have reported events whose ops have not arrived here. `behind`
                     // is the time since that report.
                     let behind = machine.behind(peer.incarnation, steady());
+                    // A ping does not follow the ops that go through the leader. Only reports tell
+                    // of those.
+                    let pinged = peer.fresh.map_or(0, |fresh| steady().0.saturating_sub(fresh));
+                    let behind = if is_relayed { pinged + REPORTED + behind } else { behind };
                     *age = age.filter(|_| known).map(|age| age.max(behind));
                 }
             });

@@ -108,6 +108,12 @@ impl Membership {
         profiles.extend(profile.map(|profile| (name.to_owned(), profile)));
     }
 
+    /// Returns the sites of this node and of the members that it has been linked with, by name.
+    pub(crate) fn sites(&self) -> BTreeMap<String, String> {
+        let profiles = self.profiles.lock();
+        profiles.iter().map(|(name, it)| (name.clone(), it.site().to_owned())).collect()
+    }
+
     #[cfg(feature = "strict")]
     pub(crate) fn zones(&self) -> BTreeMap<String, String> {
         let profiles = self.profiles.lock();

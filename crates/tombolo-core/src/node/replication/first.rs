@@ -1,0 +1,132 @@
+//! The first filling of a table (rule 1).
+
+use super::Replication;
+use crate::id::{Incarnation, TableId};
+use crate::message::JoinState;
+use crate::node::context::Context;
+use crate::node::host::Tables;
+use crate::node::links::Link;
+use crate::sync::{Aim, MemoryUse};
+use crate::time::Millis;
+use alloc::vec::Vec;
+
+/// `is_open` is true for a peer whose copy of the table is open.
+impl Replication {
+    pub(super) fn is_past_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        self[id].filling.has_synced() || cx.catalog[id].writable
+    }
+
+    /// Returns true if the table has a source, but has neither completed a sync nor opened yet. No
+    /// filling takes place between two nodes that both have not joined.
+    pub(in crate::node) fn is_filling(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        !self.is_past_filling(cx, id) && self[id].peers().any(|peer| cx.feeds(peer))
+    }
+
+    /// Returns true if the filling of a table has not even begun.
+    pub(in crate::node) fn is_empty(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        !self.is_past_filling(cx, id) && !self[id].filling.has_begun()
+    }
+
+    /// Notes that a snapshot replaces the first filling.
+    pub(in crate::node) fn on_restored(&mut self, id: TableId) {
+        self.of(id).filling.begin(&[]);
+        self.restored.insert(id);
+        self.has_restored = true;
+    }
+
+    /// Begins to fill an empty table, if peers are there for it: those whose copy is open, or all
+    /// if no copy is open.
+    pub(in crate::node) fn fill(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        let (open, closed) = self.feeders(cx, id, &is_open);
+        let is_new = |link: &Link| now.since(link.since) < cx.settings.patience;
+        let may_open = |peer: &Incarnation| cx.links.get(*peer).is_some_and(is_new);
+        // Without waiting for more open copies, a new node would be filled by one peer alone, which
+        // takes longer.
+        if !cx.join.has_joined() && !open.is_empty() && closed.iter().any(may_open) {
+            return;
+        }
+        if open.first().is_some_and(|peer| cx.links.is_far(*peer)) && awaits_neighbour(cx, now) {
+            return;
+        }
+        let mut sources = if open.is_empty() { closed } else { open };
+        // Only a join is checked against the memory. Each peer has found room for this table, so it
+        // fits unless other tables take much here (rule 19).
+        let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
+        if sources.len() > 1
+            && self.has_content(cx, id)
+            && cx.catalog.host().memory().is_some_and(is_tight)
+        {
+            sources.truncate(1);
+        }
+        match &sources[..] {
+            [] => {}
+            // With a single peer, one ordinary sync brings all records and also advances `seen`.
+            [_] => {
+                self.of(id).filling.begin(&[]);
+                self.ask_first(cx, now, id, is_open);
+            }
+            sources => {
+                self.of(id).filling.begin(sources);
+                for (index, peer) in (0..).zip(sources) {
+                    cx.ask_for(now, *peer, id, Aim::Fill { index, of: sources.len() as u32 });
+                }
+            }
+        }
+    }
+
+    /// Splits the peers that may fill a table into those with an open copy and the others. Of each
+    /// kind, those of other sites are left out if this site has any.
+    fn feeders(
+        &self,
+        cx: &Context<impl Tables>,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) -> (Vec<Incarnation>, Vec<Incarnation>) {
+        let nearest = |peers: Vec<Incarnation>| {
+            let (far, near): (Vec<_>, Vec<_>) = peers.iter().partition(|it| cx.links.is_far(**it));
+            if near.is_empty() && !cx.catalog[id].opens_in_its_site() { far } else { near }
+        };
+        let feeders = self[id].peers().filter(|peer| cx.feeds(*peer));
+        let (open, closed) = feeders.partition(|peer| is_open(*peer));
+        (nearest(open), nearest(closed))
+    }
+
+    /// Asks one peer for the rest of a first filling, unless a sync is under way already.
+    pub(in crate::node) fn ask_first(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        id: TableId,
+        is_open: impl Fn(Incarnation) -> bool,
+    ) {
+        if self[id].peers().any(|peer| cx.catalog.with(id, |table| table.asking(peer).is_some())) {
+            return;
+        }
+        // A single sync with an open copy is enough, because it has the content of the whole
+        // cluster.
+        let (open, closed) = self.feeders(cx, id, is_open);
+        if let Some(peer) = open.first().or(closed.first()) {
+            self.ask(cx, now, *peer, id);
+        }
+    }
+}
+
+/// Returns true if this node and a lower one of its site are both new. The lower one is filled from
+/// afar, and then fills this node (rule 21).
+fn awaits_neighbour(cx: &Context<impl Tables>, now: Millis) -> bool {
+    let goes_first = |link: &Link| match link.join {
+        Some(JoinState::Joining) => true,
+        // It may have no other way into the cluster than this node.
+        Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.patience,
+        Some(JoinState::Joined) | None => false,
+    };
+    let mut near = cx.links.iter().map(|(_, link)| link).filter(|link| !link.is_far);
+    !cx.join.has_joined()
+        && near.any(|link| link.peer < cx.settings.id && !link.is_silent() && goes_first(link))
+}

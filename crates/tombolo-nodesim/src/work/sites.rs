@@ -1,0 +1,145 @@
+//! The clients of one site, which share a zonal database with those of the others.
+
+use crate::client::{Client, Miss, Outcome, number};
+use crate::cluster::{Cluster, Node};
+use crate::story::{at, fail};
+use crate::verdict::Promise;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_cli::client::{Batch, Reply};
+use tombolo_world::chance;
+use tombolo_world::now;
+
+/// The number of the database.
+pub const DATABASE: u8 = 3;
+
+const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) \
+    if n == 1 then redis.call('PEXPIRE', KEYS[1], 400) end return n";
+
+/// The promises that hold for a site, the weakest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Weather {
+    /// A node of the site itself has a fault.
+    Harmed,
+    /// The table is altered, or ordered. Requests take long, but none fails.
+    Altered,
+    /// Other sites have faults, or come back. No request takes a second.
+    Stormy,
+    /// Nothing happens anywhere. Every request takes less than the way to another site and back.
+    Calm,
+}
+
+pub struct Site {
+    pub name: &'static str,
+    pub nodes: Vec<&'static Node>,
+    /// Each change of the weather, with its time.
+    weather: RefCell<Vec<(Duration, Weather)>>,
+    /// The increments of the common counter that were answered: the time of the request, and the
+    /// reply.
+    pub counted: RefCell<Vec<(Duration, u64)>>,
+    /// Number of those that were not answered.
+    pub uncertain: Cell<u64>,
+}
+
+impl Site {
+    pub fn new(cluster: &Cluster, name: &'static str) -> &'static Site {
+        let nodes = cluster.members().into_iter().filter(|node| node.site() == name).collect();
+        let weather = RefCell::new(vec![(now(), Weather::Stormy)]);
+        let counted = RefCell::default();
+        Box::leak(Box::new(Site { name, nodes, weather, counted, uncertain: Cell::new(0) }))
+    }
+
+    pub fn set_weather(&self, weather: Weather) {
+        self.weather.borrow_mut().push((now(), weather));
+    }
+
+    /// Returns the worst weather since a time.
+    fn weather_since(&self, time: Duration) -> Weather {
+        let all = self.weather.borrow();
+        let first = all.partition_point(|(since, _)| *since < time).saturating_sub(1);
+        all[first..].iter().map(|(_, weather)| *weather).min().expect("there is weather")
+    }
+
+    async fn connect(&self, cluster: &'static Cluster) -> Outcome<Client> {
+        let node = *chance::pick(&self.nodes).expect("a site has nodes");
+        let mut client = Client::connect(cluster, node).await?;
+        client.select(DATABASE).await.map(|()| client)
+    }
+
+    /// Runs the one client of the site. `round_trip` is that to the nearest other site.
+    pub async fn work(&self, cluster: &'static Cluster, round_trip: Duration) {
+        while !cluster.is_over.get() {
+            let began = now();
+            if let Err(miss) = self.visit(cluster, round_trip).await
+                && self.weather_since(began) > Weather::Harmed
+            {
+                fail(Promise::LocalSpeed, format!("{} answers {:?}", self.name, miss.text()));
+            }
+            sleep(chance::millis(10..200)).await;
+        }
+    }
+
+    async fn visit(&self, cluster: &'static Cluster, round_trip: Duration) -> Outcome<()> {
+        let mut writer = self.connect(cluster).await?;
+        let mut reader = self.connect(cluster).await?;
+        for _ in 0..10 {
+            let began = now();
+            let complaint = match chance::within(0..4) {
+                0 => self.count(&mut writer, &mut reader).await?,
+                1 => self.watch(&mut writer).await?,
+                2 => self.write_and_read(&mut writer, &mut reader).await?,
+                _ => {
+                    let key = format!("window:{}", chance::within(0..3));
+                    writer.last_of(Batch::of(["EVAL", LIMITER, "1", &key])).await.map(|_| None)?
+                }
+            };
+            let weather = self.weather_since(began);
+            let node = writer.node.name();
+            if let Some((_, text)) = complaint.filter(|(least, _)| weather >= *least) {
+                fail(Promise::SiteOrder, format!("since {}, {node} {text}", at(began)));
+            }
+            let limit = if weather == Weather::Calm { round_trip } else { Duration::from_secs(1) };
+            if weather >= Weather::Stormy && now() - began >= limit {
+                fail(Promise::LocalSpeed, format!("{node} has taken {:?}", now() - began));
+            }
+            sleep(chance::millis(0..150)).await;
+        }
+        Ok(())
+    }
+
+    async fn count(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+        let began = now();
+        let count = writer.ask("INCR common").await.inspect_err(|miss| {
+            self.uncertain.update(|all| all + u64::from(matches!(miss, Miss::Uncertain(_))));
+        });
+        let count = number(&count?);
+        self.counted.borrow_mut().push((began, count));
+        // The leader has the difference after a cut before the others.
+        let shown = reader.ask("GET common").await?;
+        let text = || format!("counts {count}, and {} shows {shown:?}", reader.node.name());
+        Ok((shown == Reply::Bulk(None) || number(&shown) < count).then(|| (Weather::Calm, text())))
+    }
+
+    /// Changes a key that only this site writes, under WATCH.
+    async fn watch(&self, client: &mut Client) -> Outcome<Complaint> {
+        let key = format!("watched:{}", self.name);
+        client.ask(&format!("WATCH {key}")).await?;
+        let mut batch = Batch::of(["MULTI"]);
+        batch.push(["INCR", &key]);
+        batch.push(["EXEC"]);
+        let is_aborted = client.last_of(batch).await?.elements().is_empty();
+        Ok(is_aborted.then(|| (Weather::Calm, "aborts EXEC for another key".to_owned())))
+    }
+
+    async fn write_and_read(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {
+        let value = chance::any().to_string();
+        writer.ask(&format!("SET own:{} {value}", self.name)).await?;
+        let shown = reader.ask(&format!("GET own:{}", self.name)).await?;
+        let text = format!("has set {value}, and {} shows {shown:?}", reader.node.name());
+        Ok((shown != Reply::Bulk(Some(value))).then_some((Weather::Stormy, text)))
+    }
+}
+
+/// A wrong result, with the worst weather in which it counts.
+type Complaint = Option<(Weather, String)>;

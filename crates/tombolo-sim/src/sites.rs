@@ -1,0 +1,78 @@
+//! Rule 21: no write of a zonal table waits for another site, each crosses once, and each site is
+//! one Redis.
+
+use crate::sight::Sight;
+use crate::violation::{Checked, Violation};
+use crate::world::World;
+use std::collections::BTreeSet;
+use tombolo_core::{Consistency, Declaration, TableId};
+
+impl World {
+    /// Tests if two processes are in different sites.
+    pub(crate) fn are_far(&self, one: usize, other: usize) -> bool {
+        self.procs[one].slot % self.config.sites != self.procs[other].slot % self.config.sites
+    }
+
+    /// Tests if a table is zonal on a process.
+    pub(crate) fn is_zonal(&self, process: usize, table: TableId) -> bool {
+        self.procs[process].node.tables().declared(table).is_some_and(|it| it.is_zonal())
+    }
+
+    /// Tests if `other` has another leader of a table than `process`, by the declaration there.
+    pub(crate) fn are_apart(&self, process: usize, other: usize, table: TableId) -> bool {
+        self.are_far(process, other) && self.is_zonal(process, table)
+    }
+
+    /// Makes an ordered table zonal, or a zonal one ordered.
+    pub(crate) fn some_rescope(&mut self, process: usize) {
+        let number = self.rng.below(self.config.tables.len());
+        let table = self.fragment_id(process, number, 0);
+        let declared = self.procs[process].node.tables().declared(table);
+        let Some(old) = declared.filter(Declaration::is_leased) else { return };
+        let consistency = if old.is_zonal() { Consistency::Ordered } else { Consistency::Zonal };
+        if self.alter(process, &World::table_name(number), Declaration { consistency, ..old }) {
+            self.sight(Sight::Rescope);
+        }
+    }
+
+    /// Checks an op that `process` has sent to the `receivers`, and whose writer waits for the
+    /// peers of some `links`.
+    pub(crate) fn check_crossing(
+        &self,
+        process: usize,
+        table: TableId,
+        receivers: &[usize],
+        links: &[(usize, u64)],
+    ) -> Checked {
+        let is_apart = |peer: &usize| self.are_apart(process, *peer, table);
+        let broken = |invariant, peer: usize| {
+            let slots = vec![self.procs[process].slot, self.procs[peer].slot];
+            let text = format!("an op of n{} concerns n{}", slots[0], slots[1]);
+            Err(Violation { invariant, slots, text })
+        };
+        if let Some(peer) = links.iter().map(|(peer, _)| *peer).find(is_apart) {
+            return broken("no site waits for another", peer);
+        }
+        let mut reached = BTreeSet::new();
+        let is_second = |peer: &usize| !reached.insert(self.procs[*peer].slot % self.config.sites);
+        match receivers.iter().copied().filter(is_apart).find(is_second) {
+            Some(peer) if self.config.calm => broken("a write crosses once", peer),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that without a fault, no node has a write of another site that its leader lacks.
+    pub(crate) fn check_gateway(&self, process: usize, table: TableId) -> Checked {
+        let me = &self.procs[process];
+        let state = me.look(table, |t| (t.leader(), t.seen())).filter(|_| self.config.calm);
+        let Some((leader, seen)) = state else { return Ok(()) };
+        let leader = &self.procs[self.by_incarnation[&leader]];
+        let is_far = |origin| self.are_apart(process, self.by_incarnation[&origin], table);
+        let is_ahead = |(origin, seq)| leader.look(table, |t| t.seen_of(origin)) < Some(seq);
+        let Some(dot) = seen.iter().find(|dot| is_far(dot.0) && is_ahead(*dot)) else {
+            return Ok(());
+        };
+        let text = format!("n{} has {dot:?} before its leader", me.slot);
+        Err(Violation { invariant: "a site is one Redis", slots: vec![me.slot, leader.slot], text })
+    }
+}
