@@ -380,7 +380,7 @@ pub struct ResolveArgs {
 #[group(required = true, multiple = false)]
 pub struct ChoiceArgs {
     /// Keeps the value written by this write. `tombolo conflicts` lists the names of the writes.
-    #[arg(long, value_name = "NODE:N")]
+    #[arg(long, value_name = "NODE:SEQ@PROCESS")]
     pub take: Option<String>,
     /// Writes this value.
     // A value such as -5 is not an option.

@@ -69,7 +69,7 @@ fn undecided(waiting: &Undecided, now: SystemTime, hint: &str, colours: bool) ->
         waiting.cause
     ));
     // Siblings come in the order of their stamps, the newest last.
-    let dot = waiting.siblings.last().map_or("NODE:N", |sibling| sibling.dot.as_str());
+    let dot = waiting.siblings.last().map_or("NODE:SEQ@PROCESS", |sibling| sibling.dot.as_str());
     let read =
         |sibling: &KeyEvent| if sibling.dot == dot { "  (the newest: it is read)" } else { "" };
     let grid = Grid::of(&waiting.siblings)
