@@ -2,8 +2,8 @@ use std::time::Duration;
 
 use tombolo::Status;
 use tombolo::status::{
-    LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, StrictMember, StrictStatus,
-    SyncStatus, TableStatus, Verdict,
+    LinkStatus, MemberState, MemberStatus, ProgressStatus, Reach, SiteStatus, StrictMember,
+    StrictStatus, SyncStatus, TableStatus, Verdict,
 };
 
 use crate::terminal::{Page, Tone};
@@ -11,6 +11,8 @@ use crate::text::{Grid, age, bytes, counted, grouped, measured, span};
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
+/// Lag above which a site is marked as behind. No distance on earth explains as much.
+const BEHIND: Duration = Duration::from_secs(5);
 
 /// Renders the status as text, beginning with the verdict.
 pub fn render(view: &Status, colours: bool) -> Page {
@@ -30,6 +32,9 @@ pub fn render(view: &Status, colours: bool) -> Page {
         page.toned(Tone::Busy, line);
     }
     page.gap().add("", &members(view).render("", colours));
+    if !view.sites.is_empty() {
+        page.gap().add("", &sites(view).render("", colours));
+    }
     if !view.links.is_empty() {
         page.gap().add("", &links(view).render("", colours));
     }
@@ -325,6 +330,21 @@ pub(super) fn members(view: &Status) -> Grid<&MemberStatus> {
             _ => "-".to_owned(),
         })
         .column("HEARS", hears)
+}
+
+fn sites(view: &Status) -> Grid<&SiteStatus> {
+    let name = |site: &SiteStatus| {
+        let name = if site.name.is_empty() { "-" } else { site.name.as_str() };
+        let mark = if site.members.contains(&view.name) { " *" } else { "" };
+        format!("{name}{mark}")
+    };
+    Grid::of(&view.sites)
+        .column("SITE", name)
+        .column("NODES", |site| site.members.join(" "))
+        .column(">LAG", |site| format!("{:.1} s", site.lag.as_secs_f64()))
+        .toned("STATE", |site| {
+            if site.lag > BEHIND { ("behind", Tone::Bad) } else { ("current", Tone::Good) }
+        })
 }
 
 fn links(view: &Status) -> Grid<&LinkStatus> {

@@ -2,8 +2,8 @@ use std::time::Duration;
 use tombolo::Status;
 use tombolo::status::{
     BackendStatus, DiscoveryPhase, DiscoveryStatus, Evidence, HeldStatus, LedgerStatus, LinkStatus,
-    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, StrictMember, StrictStatus,
-    SyncStatus, TableStatus,
+    MemberState, MemberStatus, MemoryStatus, ProgressStatus, Refusal, SiteStatus, StrictMember,
+    StrictStatus, SyncStatus, TableStatus,
 };
 
 use super::*;
@@ -143,6 +143,30 @@ n3      learner  eu    up               -
 the strict tables survive the failure of 0 more voters
 ";
     assert!(text.contains(golden) && text.contains("strict tables: the disk is full"), "{text}");
+}
+
+#[test]
+fn each_site_is_shown_with_its_nodes_and_its_lag() {
+    let site = |name: &str, members: &[&str], millis| SiteStatus {
+        name: name.into(),
+        members: members.iter().map(|name| (*name).to_owned()).collect(),
+        lag: Duration::from_millis(millis),
+    };
+    let sites = vec![
+        site("", &["n5"], 0),
+        site("ap", &["n3"], 72_000),
+        site("eu", &["n1", "n2"], 0),
+        site("us", &["n4"], 280),
+    ];
+    let text = render(&Status { sites, ..view() }, false);
+    let golden = "\
+SITE  NODES     LAG  STATE
+-     n5      0.0 s  current
+ap    n3     72.0 s  behind
+eu *  n1 n2   0.0 s  current
+us    n4      0.3 s  current
+";
+    assert!(text.contains(golden), "{text}");
 }
 
 #[test]
