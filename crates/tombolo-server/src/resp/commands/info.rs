@@ -312,6 +312,12 @@ fn tombolo(Session { shared, .. }: &Session, text: &mut String) -> fmt::Result {
     write!(text, "cluster_address:{}\r\n", status.address)?;
     write!(text, "summary:{}\r\n", status.verdict_line)?;
     write!(text, "members:{}\r\n", status.members.len())?;
+    for (at, site) in status.sites.iter().enumerate() {
+        let name = &site.name;
+        let members = site.members.len();
+        let lag = site.lag.as_millis();
+        write!(text, "site{at}:name={name},members={members},lag_ms={lag}\r\n")?;
+    }
     status.strict.iter().try_for_each(|group| strict(group, text))?;
     // Write one line per table, so that tools which parse Redis's INFO can show the tables.
     for table in &status.tables {

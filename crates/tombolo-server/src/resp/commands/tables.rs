@@ -1,7 +1,7 @@
 //! TOMBOLO subcommands on the cluster and its tables.
 
 use tombolo::status::{
-    HeldStatus, LinkStatus, MemberStatus, PreviewStatus, StrictStatus, TableStatus,
+    HeldStatus, LinkStatus, MemberStatus, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
 use tombolo::{Declaration, Policy};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
@@ -62,7 +62,7 @@ pub(super) const ROWS: &[Row] = &[
 fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     let mut status = session.shared.node.status();
     session.record_rights().hide_in(&mut status.tables);
-    reply.map(11);
+    reply.map(12);
     reply.field("name").text(&status.name);
     reply.field("cluster").text(&status.cluster);
     reply.field("version").text(&status.version);
@@ -74,7 +74,15 @@ fn status(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
     reply.field("links").each(&status.links, link);
     reply.field("tables").each(&status.tables, table);
     reply.field("strict").or_null(status.strict.as_ref(), strict);
+    reply.field("sites").each(&status.sites, site);
     Ok(())
+}
+
+fn site(reply: &mut Reply, site: &SiteStatus) {
+    reply.map(3);
+    reply.field("name").text(&site.name);
+    reply.field("members").each(&site.members, |reply, name| reply.text(name));
+    reply.field("lag_ms").unsigned(site.lag.as_millis() as u64);
 }
 
 fn strict(reply: &mut Reply, group: &StrictStatus) {
