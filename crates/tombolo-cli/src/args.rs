@@ -340,6 +340,9 @@ pub struct DemoArgs {
     /// Plays a tour with a split, a heal and a crash. Exit status 0 only if every step succeeded.
     #[arg(long)]
     pub tour: bool,
+    /// Starts three sites of two nodes, with the round trips of three continents between them.
+    #[arg(long, conflicts_with_all = ["tour", "nodes"])]
+    pub zones: bool,
     /// Redis port of the first node. Its HTTP and cluster ports are the next two; each further
     /// node's ports are ten higher.
     // The limit leaves room for the ports of nine nodes.

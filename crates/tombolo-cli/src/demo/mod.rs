@@ -2,6 +2,8 @@
 
 mod cluster;
 mod node;
+mod relay;
+mod sites;
 mod tour;
 
 use std::net::TcpListener;
@@ -30,39 +32,54 @@ pub fn run(args: &DemoArgs) -> Exit {
     if env!("OPT_LEVEL") == "0" {
         print_line("This build is not optimised. To try the speed: cargo run --release -- demo");
     }
-    let plans = Plan::all(args.nodes, args.base_port);
+    let plans = if args.zones {
+        sites::plans(args.base_port)
+    } else {
+        Plan::all(args.nodes, args.base_port)
+    };
     // Check all ports first. Otherwise one node could fail while others are already running.
     check_ports(&plans)?;
+    if args.zones {
+        relay::start(sites::relays(&plans)).context("cannot start the relays between the sites")?;
+    }
     let interrupt = Interrupt::listen(true).context("cannot listen to signals")?;
     let began = Instant::now();
     let mut cluster = Cluster::start(plans, interrupt)?;
     print_line(format!(
         "{} nodes started; their logs are in {}",
-        args.nodes,
+        cluster.nodes().len(),
         cluster.folder().display()
     ));
-    if let Err(error) = cluster.wait_until_whole("one cluster") {
+    let shown = cluster.wait_until_whole("one cluster").and_then(|_| {
+        print_line(format!("one cluster after {}", measured(began.elapsed())));
+        if args.zones { sites::show(&mut cluster) } else { Ok(()) }
+    });
+    if let Err(error) = shown {
         // A signal also ends the wait with an error, but is not a failure.
         return if cluster.is_interrupted() { Ok(INTERRUPTED.into()) } else { Err(error) };
     }
-    introduce(&cluster, began.elapsed());
+    introduce(&cluster);
     if args.tour {
         return Ok(tour::play(&mut cluster));
     }
     // Not before a tour: its nodes end with it.
-    suggest_commands(&cluster);
+    if args.zones {
+        sites::suggest_commands(&cluster);
+    } else {
+        suggest_commands(&cluster);
+    }
     watch(&mut cluster)
 }
 
 fn check_ports(plans: &[Plan]) -> Result<()> {
     for plan in plans {
         let ports = [("RESP", &plan.resp), ("HTTP", &plan.http), ("cluster", &plan.cluster)];
-        for (what, address) in ports {
+        let relay = plan.place.as_ref().map(|place| ("relay", &place.relay));
+        for (what, address) in ports.into_iter().chain(relay) {
             // The listener is dropped at once, and the port is free again for the node.
             if let Err(error) = TcpListener::bind(address.as_str()) {
                 let name = &plan.name;
-                // Take the port after the last colon, because an IPv6 address has several colons.
-                let port = address.rsplit(':').next().unwrap_or_default();
+                let port = port_of(address);
                 bail!(
                     "cannot start the demo: the {what} port {port} of {name} is not free \
                      ({error}). Stop what uses it, perhaps another demo or node: \
@@ -74,13 +91,20 @@ fn check_ports(plans: &[Plan]) -> Result<()> {
     Ok(())
 }
 
-fn introduce(cluster: &Cluster, took: Duration) {
+fn port_of(address: &str) -> &str {
+    // Take the port after the last colon, because an IPv6 address has several colons.
+    address.rsplit(':').next().unwrap_or_default()
+}
+
+fn introduce(cluster: &Cluster) {
     let mut page = Page::new(wants_colours());
-    page.line(format!("one cluster after {}", measured(took))).gap();
+    page.gap();
     for node in cluster.nodes() {
         let plan = &node.plan;
+        let zone = plan.place.as_ref().map(|place| format!("  zone {} ", place.zone));
         page.part(Tone::Plain, "  ").part(Tone::Strong, &plan.name).line(format!(
-            "  redis {}   http {}   cluster {}   pid {}",
+            "{}  redis {}   http {}   cluster {}   pid {}",
+            zone.unwrap_or_default(),
             plan.resp,
             plan.http,
             plan.cluster,
@@ -94,7 +118,7 @@ fn suggest_commands(cluster: &Cluster) {
     let port = |index: usize| {
         // A demo of one node has no second one to read from.
         let node = &cluster.nodes()[index.min(cluster.nodes().len() - 1)];
-        node.plan.resp.rsplit(':').next().unwrap_or_default().to_owned()
+        port_of(&node.plan.resp).to_owned()
     };
     let program = program();
     let status = format!("{program} status{}", cluster.nodes()[0].api().hint());

@@ -31,22 +31,37 @@ pub(super) struct Plan {
     pub(super) resp: String,
     pub(super) http: String,
     pub(super) cluster: String,
-    /// Cluster addresses of the other nodes.
+    /// Addresses under which the other nodes are dialled.
     pub(super) others: Vec<String>,
+    /// Place of the node, in a demo with sites.
+    pub(super) place: Option<Place>,
+}
+
+/// Place of a node in a demo with sites.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    pub(super) zone: String,
+    /// Address of the relay in front of the cluster port. The node advertises it.
+    pub(super) relay: String,
+}
+
+/// The address of a port of the node with the index `node`.
+pub(super) fn address(base_port: u16, node: u16, offset: u16) -> String {
+    format!("127.0.0.1:{}", base_port + 10 * node + offset)
 }
 
 impl Plan {
     /// Plans `count` nodes. Each has three consecutive ports, ten higher than those of the node
     /// before.
     pub(super) fn all(count: u16, base_port: u16) -> Vec<Plan> {
-        let address =
-            |node: u16, offset: u16| format!("127.0.0.1:{}", base_port + 10 * node + offset);
+        let at = |node: u16, offset: u16| address(base_port, node, offset);
         let plan = |node: u16| Plan {
             name: format!("n{}", node + 1),
-            resp: address(node, 0),
-            http: address(node, 1),
-            cluster: address(node, 2),
-            others: (0..count).filter(|other| *other != node).map(|it| address(it, 2)).collect(),
+            resp: at(node, 0),
+            http: at(node, 1),
+            cluster: at(node, 2),
+            others: (0..count).filter(|other| *other != node).map(|it| at(it, 2)).collect(),
+            place: None,
         };
         (0..count).map(plan).collect()
     }
@@ -54,10 +69,14 @@ impl Plan {
     /// The arguments of the process. None of them contains a space.
     fn arguments(&self) -> String {
         // The tour cuts links, which a node allows only with `--drills`.
-        let Plan { name, resp, http, cluster, others } = self;
+        let Plan { name, resp, http, cluster, others, place } = self;
         let join =
             if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
-        format!("serve --name {name} --resp {resp} --http {http} --listen {cluster}{join} --drills")
+        let zonal = place.as_ref().map_or_else(String::new, |Place { zone, relay }| {
+            format!(" --zone {zone} --advertise {relay} --consistency zonal")
+        });
+        let ports = format!("--resp {resp} --http {http} --listen {cluster}");
+        format!("serve --name {name} {ports}{join}{zonal} --drills")
     }
 }
 

@@ -55,6 +55,37 @@ fn all_steps_of_the_tour_succeed() {
 }
 
 #[test]
+fn the_demo_with_zones_shows_three_sites_and_their_lag() {
+    // Six nodes, each with a relay on its fourth port.
+    let base_port = free_ports(54);
+    let mut demo = demo(base_port, &["--zones"]);
+    // The limit of a wait is meant for one step, not for all.
+    for text in [
+        "6 nodes started",
+        "one cluster after",
+        "a SET waits only for its own site",
+        "a key written in eu is read after: eu ",
+        "every node reads 30 after",
+        "lag of the sites while eu writes: ap ",
+        "a lock in a strict table has to ask other sites: eu ",
+        "ap2  zone ap/b",
+        "drills/cut?peer={eu1,eu2,us1,us2}",
+        "Ctrl-C ends all nodes",
+    ] {
+        demo.wait_for_output(text);
+    }
+    let first = format!("127.0.0.1:{base_port}");
+    let mut client = Client::connect(&first, crate::common::PATIENCE).unwrap();
+    let info = format!("{:?}", client.call(&["INFO", "tombolo"]).unwrap());
+    assert!(info.contains("site1:name=eu,members=2,lag_ms=0"), "{info}");
+    let status = format!("{:?}", client.call(&["TOMBOLO", "STATUS"]).unwrap());
+    assert_eq!(status.matches("\"lag_ms\"").count(), 3, "{status}");
+    demo.signal(Signal::INT);
+    assert_eq!(demo.wait().code(), Some(0));
+    assert!(nobody_listens(base_port) && nobody_listens(base_port + 30));
+}
+
+#[test]
 fn ctrl_c_ends_all_nodes() {
     let base_port = free_ports(PORTS);
     let mut demo = demo(base_port, &[]);

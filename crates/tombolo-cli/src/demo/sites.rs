@@ -1,0 +1,226 @@
+//! `tombolo demo --zones`: three sites of two nodes, with a distance between the sites.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use super::cluster::{Cluster, PATIENCE};
+use super::node::{Node, Place, Plan, address, program};
+use super::port_of;
+use super::relay::Relay;
+use crate::client::{Client, Reply};
+use crate::terminal::{Page, print_line};
+use crate::text::measured;
+
+const SITES: [&str; 3] = ["eu", "us", "ap"];
+/// Zones of each site. Each has one node.
+const ZONES: [&str; 2] = ["a", "b"];
+/// Round trips between the sites, in milliseconds.
+const ROUND_TRIPS: [[u64; 3]; 3] = [[0, 80, 220], [80, 0, 150], [220, 150, 0]];
+/// Distance of a relay's port from the Redis port of its node.
+const RELAY_PORT: u16 = 3;
+/// Writes that are timed in each site.
+const WRITES: usize = 11;
+/// Time for which a client writes before the lag is read. Longer than the lag that is expected.
+const WRITE_FOR: Duration = Duration::from_secs(1);
+/// Pause between the commands of a loop.
+const PAUSE: Duration = Duration::from_millis(3);
+/// The strict table.
+const LOCKS: &str = "locks";
+const LOCK: &str = "lock:payroll";
+
+/// Plans the nodes, site by site. They dial each other's relays.
+pub(super) fn plans(base_port: u16) -> Vec<Plan> {
+    let count = SITES.len() * ZONES.len();
+    let relay = |node: usize| address(base_port, node as u16, RELAY_PORT);
+    let mut plans = Plan::all(count as u16, base_port);
+    for (node, plan) in plans.iter_mut().enumerate() {
+        let site = SITES[node / ZONES.len()];
+        let zone = node % ZONES.len();
+        plan.name = format!("{site}{}", zone + 1);
+        plan.others = (0..count).filter(|other| *other != node).map(relay).collect();
+        plan.place = Some(Place { zone: format!("{site}/{}", ZONES[zone]), relay: relay(node) });
+    }
+    plans
+}
+
+/// The relays of the nodes that [`plans`] returned.
+pub(super) fn relays(plans: &[Plan]) -> Vec<Relay> {
+    let relay = |(node, plan): (usize, &Plan)| {
+        let delay = |(other, dialler): (usize, &Plan)| {
+            let round_trip = ROUND_TRIPS[node / ZONES.len()][other / ZONES.len()];
+            (dialler.name.clone(), Duration::from_millis(round_trip / 2))
+        };
+        Some(Relay {
+            listen: plan.place.as_ref()?.relay.clone(),
+            target: plan.cluster.clone(),
+            delays: plans.iter().enumerate().map(delay).collect(),
+        })
+    };
+    plans.iter().enumerate().filter_map(relay).collect()
+}
+
+/// Measures and prints what is local in a whole cluster, and what has to cross the distance.
+pub(super) fn show(cluster: &mut Cluster) -> Result<()> {
+    let trips = [(0, 1), (1, 2), (0, 2)].map(|(one, other): (usize, usize)| {
+        format!("{} to {} {} ms", SITES[one], SITES[other], ROUND_TRIPS[one][other])
+    });
+    print_line("");
+    print_line(format!("round trips between the sites: {}", trips.join(", ")));
+    show_writes(cluster)?;
+    show_arrivals(cluster)?;
+    show_counter(cluster)?;
+    show_lag(cluster)?;
+    show_lock(cluster)
+}
+
+fn show_writes(cluster: &Cluster) -> Result<()> {
+    let line = in_each_site(cluster, |redis| {
+        let mut times = Vec::new();
+        for _ in 0..WRITES {
+            let began = Instant::now();
+            call(redis, &["SET", "session:ada", "signed in"])?;
+            times.push(began.elapsed());
+        }
+        times.sort();
+        Ok(measured(times[WRITES / 2]))
+    })?;
+    print_line(format!("  a SET waits only for its own site (median of {WRITES}): {line}"));
+    Ok(())
+}
+
+fn show_arrivals(cluster: &Cluster) -> Result<()> {
+    let mut writer = first_of(cluster, 0).redis()?;
+    let began = Instant::now();
+    call(&mut writer, &["SET", "greeting", "hello"])?;
+    // The sites are in the order of their distance from the first one.
+    let line = in_each_site(cluster, |redis| {
+        wait_for_value(cluster, redis, "greeting", Some("hello"))?;
+        Ok(measured(began.elapsed()))
+    })?;
+    print_line(format!("  a key written in {} is read after: {line}", SITES[0]));
+    Ok(())
+}
+
+fn show_counter(cluster: &Cluster) -> Result<()> {
+    for site in 0..SITES.len() {
+        call(&mut first_of(cluster, site).redis()?, &["INCRBY", "visits", "10"])?;
+    }
+    let began = Instant::now();
+    let sum = (10 * SITES.len()).to_string();
+    for node in cluster.nodes() {
+        wait_for_value(cluster, &mut node.redis()?, "visits", Some(sum.as_str()))?;
+    }
+    let took = measured(began.elapsed());
+    print_line(format!("  INCRBY visits 10 in each site: every node reads {sum} after {took}"));
+    Ok(())
+}
+
+fn show_lag(cluster: &Cluster) -> Result<()> {
+    let node = first_of(cluster, 0);
+    let mut redis = node.redis()?;
+    let began = Instant::now();
+    while began.elapsed() < WRITE_FOR {
+        thread::sleep(PAUSE);
+        call(&mut redis, &["INCR", "clicks"])?;
+    }
+    let sites = node.status()?.sites;
+    let lags: Vec<String> =
+        sites.iter().map(|site| format!("{} {:.1} s", site.name, site.lag.as_secs_f64())).collect();
+    print_line(format!("  lag of the sites while {} writes: {}", SITES[0], lags.join(", ")));
+    Ok(())
+}
+
+fn show_lock(cluster: &mut Cluster) -> Result<()> {
+    let body = json!({ "name": LOCKS, "consistency": "strict" });
+    let created = first_of(cluster, 0).api().post("tables/create", &body);
+    created.context("cannot create the strict table")?;
+    cluster.wait_until("strict table on every node", PATIENCE, |views| {
+        views.iter().all(|view| view.tables.iter().any(|it| it.name == LOCKS && it.writable))
+    })?;
+    let mut founder = first_of(cluster, 0).redis()?;
+    call(&mut founder, &["SELECT", LOCKS])?;
+    // The first request founds the group.
+    wait_for_value(cluster, &mut founder, LOCK, None)?;
+    cluster.wait_until("voters", PATIENCE, |views| {
+        let mut groups = views.iter().map(|view| view.strict.as_ref());
+        groups.all(|group| group.is_some_and(|it| it.voters().count() >= SITES.len()))
+    })?;
+    let line = in_each_site(cluster, |redis| {
+        call(redis, &["SELECT", LOCKS])?;
+        let began = Instant::now();
+        let outcome = match redis.call(&["SET", LOCK, "held", "NX"])? {
+            Reply::Simple(_) => "taken".to_owned(),
+            Reply::Error(error) => format!("failed ({error})"),
+            _ => "refused".to_owned(),
+        };
+        Ok(format!("{outcome} in {}", measured(began.elapsed())))
+    })?;
+    print_line(format!("  a lock in a strict table has to ask other sites: {line}"));
+    Ok(())
+}
+
+/// Prints commands to try, among them a drill that cuts the last site off.
+pub(super) fn suggest_commands(cluster: &Cluster) {
+    let last = SITES.len() - 1;
+    let (rest, far) = cluster.nodes().split_at(last * ZONES.len());
+    let hosts: Vec<&str> = far.iter().map(|node| node.plan.http.as_str()).collect();
+    let peers: Vec<&str> = rest.iter().map(|node| node.plan.name.as_str()).collect();
+    // curl makes a request for each combination of the items in braces.
+    let drills = format!("http://{{{}}}/api/v1/drills", hosts.join(","));
+    let mut page = Page::new(false);
+    page.gap().line("try");
+    for site in [0, last] {
+        let port = port_of(&first_of(cluster, site).plan.resp);
+        page.line(format!("  redis-cli -p {port} incr visits"));
+    }
+    page.line(format!("  {} status{}", program(), first_of(cluster, 0).api().hint()))
+        .line(format!("cut {} off, try the same again, and heal", SITES[last]))
+        .line(format!("  curl -X POST '{drills}/cut?peer={{{}}}'", peers.join(",")))
+        .line(format!("  curl -X POST '{drills}/heal'"))
+        .print();
+}
+
+/// The first node of the site with this index.
+fn first_of(cluster: &Cluster, site: usize) -> &Node {
+    &cluster.nodes()[site * ZONES.len()]
+}
+
+/// Runs `act` with a client in each site, in order. Returns its results after the sites' names.
+fn in_each_site(cluster: &Cluster, act: impl Fn(&mut Client) -> Result<String>) -> Result<String> {
+    let mut parts = Vec::new();
+    for (site, name) in SITES.iter().enumerate() {
+        let mut redis = first_of(cluster, site).redis()?;
+        let result = act(&mut redis).with_context(|| format!("in the site {name}"))?;
+        parts.push(format!("{name} {result}"));
+    }
+    Ok(parts.join(", "))
+}
+
+/// Sends a command, and fails if the reply is an error.
+fn call(redis: &mut Client, command: &[&str]) -> Result<()> {
+    let reply = redis.call(command)?;
+    ensure!(reply.error().is_none(), "{}: {reply:?}", command.join(" "));
+    Ok(())
+}
+
+fn wait_for_value(
+    cluster: &Cluster,
+    redis: &mut Client,
+    key: &str,
+    value: Option<&str>,
+) -> Result<()> {
+    let wanted = Reply::Bulk(value.map(str::to_owned));
+    let began = Instant::now();
+    loop {
+        let found = redis.call(&["GET", key])?;
+        if found == wanted {
+            return Ok(());
+        }
+        ensure!(!cluster.is_interrupted(), "interrupted");
+        ensure!(began.elapsed() <= PATIENCE, "GET {key}: still {found:?}, not {wanted:?}");
+        thread::sleep(PAUSE);
+    }
+}
