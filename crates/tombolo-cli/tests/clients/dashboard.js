@@ -187,15 +187,54 @@ async function seeFigures(page, redis) {
   await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());
 }
 
-// The nodes have no strict table, so the page gets a real event with an invented group.
-async function seeStrictTables(browser, problems) {
-  const page = await open(browser, problems);
+// Makes the page get one real event again and again. Returns that event, for the caller to change.
+async function repeatEvent(page) {
   const event = await page.evaluate(async () => {
     const source = new EventSource("/api/v1/status/live");
     const message = await new Promise((resolve) => (source.onmessage = resolve));
     source.close();
     return JSON.parse(message.data);
   });
+  await page.route("**/status/live", (route) => {
+    const body = `retry: 200\ndata: ${JSON.stringify(event)}\n\n`;
+    return route.fulfill({ contentType: "text/event-stream", body });
+  });
+  await page.reload();
+  return event;
+}
+
+// The nodes have no zones, so the page gets a real event with invented sites.
+async function seeSites(browser, problems) {
+  const page = await open(browser, problems);
+  const event = await repeatEvent(page);
+  const nodes = page.getByRole("table", { name: "Nodes", exact: true });
+  await nodes.waitFor();
+  assert.equal(await nodes.getByRole("rowheader").count(), 0);
+  event.status.sites = [
+    { name: "ap", members: ["n2"], lag_ms: 420 },
+    { name: "eu", members: ["n1", "n3"], lag_ms: 0 },
+  ];
+  await page.getByRole("img", { name: "ap, 0.4 s behind: n2. eu, this site: n1, n3." }).waitFor();
+  const rows = await nodes.locator("tbody tr").allInnerTexts();
+  const firstWords = rows.map((row) => row.trim().split(/\s/)[0]);
+  assert.deepEqual(firstWords, ["ap", "n2", "eu", "n1", "n3"]);
+  event.status.sites = [
+    { name: "", members: ["n2"], lag_ms: 75_000 },
+    { name: "eu", members: ["n1"], lag_ms: 0 },
+  ];
+  for (const name of ["no zone 75 s behind", "eu this site", "site not known"]) {
+    await nodes.getByRole("rowheader", { name }).waitFor();
+  }
+  event.tables.find((table) => table.name === "default").consistency = "zonal";
+  await visit(page, "Tables");
+  await page.getByRole("row", { name: /^default .*zonal/ }).waitFor();
+  await page.close();
+}
+
+// The nodes have no strict table, so the page gets a real event with an invented group.
+async function seeStrictTables(browser, problems) {
+  const page = await open(browser, problems);
+  const event = await repeatEvent(page);
   event.status.strict = {
     founded: true,
     leader: "n1",
@@ -210,11 +249,6 @@ async function seeStrictTables(browser, problems) {
     clock_offset_ms: -90_000,
     alarms: [],
   };
-  await page.route("**/status/live", (route) => {
-    const body = `retry: 200\ndata: ${JSON.stringify(event)}\n\n`;
-    return route.fulfill({ contentType: "text/event-stream", body });
-  });
-  await page.reload();
   await page.getByRole("row", { name: "n1 eu/a leader up" }).waitFor();
   await page.getByRole("row", { name: "n3 – voter up" }).waitFor();
   for (const text of ["1 further failure", "−90 s", ...event.status.strict.warnings]) {
@@ -283,6 +317,7 @@ async function main() {
   await browseTyped(page);
   await seeFigures(page, redis[0]);
   await seeStrictTables(browser, problems);
+  await seeSites(browser, problems);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };
   const small = await open(browser, problems, phone);
   await verdict(small, "whole");

@@ -5,6 +5,7 @@ import { count, plural, size, some, span, trip } from "./format";
 import type { Member, Status, Strict } from "./model";
 import { Action, Grid, Tag } from "./parts";
 import { Picture } from "./picture";
+import { bySite, type Group } from "./sites";
 import { Charts, SlowCommands } from "./traffic";
 
 /** Time without a link after which a node can be forgotten here, in milliseconds. */
@@ -145,12 +146,24 @@ function heard(member: Member, up: Member[]): string {
   return missing.length ? `all but ${some(missing, 4)}` : "all others";
 }
 
+function siteHeading({ name, lag, isLate }: Group) {
+  return (
+    <>
+      {name} {lag && <Tag tone={isLate ? "busy" : "calm"}>{lag}</Tag>}
+    </>
+  );
+}
+
 function Members({ live: { status } }: { live: Live }) {
   const up = status.members.filter((member) => member.state === "up");
-  const rows = status.members.map((member) => {
+  const groups = bySite(status.members, status);
+  const members = groups.length ? groups.flatMap((group) => group.members) : status.members;
+  const rows = members.map((member) => {
+    const begun = groups.find((group) => group.members[0] === member);
     const link = status.links.find((link) => link.peer === member.name);
     return {
       key: `${member.name} ${member.started}`,
+      heading: begun && siteHeading(begun),
       cells: [
         <>
           {member.name}

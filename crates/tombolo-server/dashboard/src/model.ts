@@ -49,6 +49,7 @@ export interface Status {
   not_serving: string | null;
   missing: string[];
   members: Member[];
+  sites: { name: string; members: string[]; lag_ms: number }[];
   links: Link[];
   discovery: { error: string | null };
   refusals: { at: number; peer: string; reason: string }[];
@@ -83,7 +84,7 @@ export interface Table {
   name: string;
   kind: string;
   encoding: "bytes" | "typed";
-  consistency: "eventual" | "ordered" | "strict";
+  consistency: "eventual" | "ordered" | "zonal" | "strict";
   policy: string;
   ttl_ms: number | null;
   fragments: number;

@@ -1,4 +1,4 @@
-import { createContext, type ComponentChildren } from "preact";
+import { createContext, Fragment, type ComponentChildren } from "preact";
 import { useContext, useEffect, useRef, useState } from "preact/hooks";
 import type { Right } from "./model";
 
@@ -68,6 +68,8 @@ export function Action(props: {
 export interface Row {
   key: string;
   cells: ComponentChildren[];
+  /** A line above this row, which names the group that begins here. */
+  heading?: ComponentChildren;
 }
 
 export interface Head {
@@ -117,9 +119,16 @@ export function Grid(props: { label: string; heads: Head[]; rows: Row[] }) {
       </thead>
       <tbody role="rowgroup">
         {props.rows.map((row) => (
-          <tr role="row" key={row.key}>
-            {cells(row)}
-          </tr>
+          <Fragment key={row.key}>
+            {row.heading && (
+              <tr role="row" class="heading">
+                <th role="rowheader" colSpan={heads.length}>
+                  {row.heading}
+                </th>
+              </tr>
+            )}
+            <tr role="row">{cells(row)}</tr>
+          </Fragment>
         ))}
       </tbody>
     </table>

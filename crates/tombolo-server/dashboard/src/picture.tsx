@@ -2,6 +2,7 @@ import { useWidth } from "./parts";
 import { compact, trip } from "./format";
 import { described, islands, type Island } from "./islands";
 import type { Member, Status } from "./model";
+import { arrange, bySite, describedSites, type Arrangement, type Disc } from "./sites";
 
 /** Number of nodes from which on this node is in the middle of its ring, and names are turned. */
 const MANY = 13;
@@ -15,28 +16,39 @@ interface Placed {
   radius: number;
   x: number;
   y: number;
+  /** The island's sites, and the factor by which they shrink to fit. Null without sites. */
+  sites: (Arrangement & { scale: number }) | null;
 }
 
-/** The cluster as a picture: each island is a ring of nodes. */
+/** The cluster as a picture: each island is a ring of nodes, or a ring of sites. */
 export function Picture({ status }: { status: Status }) {
   const [ref, width] = useWidth<HTMLDivElement>();
   const all = islands(status);
-  const { placed, height, borders } = place(all, Math.max(width, 280));
+  const { placed, height, borders } = place(all, Math.max(width, 280), status);
+  const sites = bySite(
+    all.flatMap((island) => island.members),
+    status,
+  );
+  const label = [described(all), ...describedSites(sites)].join(" ");
   return (
     <div ref={ref} class="picture">
-      <svg role="img" aria-label={described(all)} width={Math.max(width, 280)} height={height}>
+      <svg role="img" aria-label={label} width={Math.max(width, 280)} height={height}>
         {borders.map((border) => (
           <Border {...border} />
         ))}
-        {placed.map((one) => (
-          <Ring status={status} {...one} />
-        ))}
+        {placed.map((one) =>
+          one.sites ? (
+            <Sites status={status} {...one} {...one.sites} />
+          ) : (
+            <Ring status={status} {...one} />
+          ),
+        )}
       </svg>
     </div>
   );
 }
 
-function place(all: Island[], width: number) {
+function place(all: Island[], width: number, status: Status) {
   const beside = width >= WIDE;
   const weight = (island: Island) => Math.sqrt(island.members.length) + 1;
   const total = all.reduce((sum, island) => sum + weight(island), 0);
@@ -51,9 +63,10 @@ function place(all: Island[], width: number) {
     const margin = many ? 92 : 56;
     const wanted = count === 1 ? 0 : many ? 190 : 85 + 10 * count;
     const radius = Math.max(0, Math.min(wanted, share / 2 - margin));
+    const sites = fitSites(island, status, share);
     // An odd number of nodes leaves the lowest part of a ring empty.
-    const empty = count % 2 ? radius * (1 - Math.cos(Math.PI / count)) : 0;
-    const tall = 2 * (radius + margin) - empty;
+    const empty = count % 2 && !sites ? radius * (1 - Math.cos(Math.PI / count)) : 0;
+    const tall = sites ? sites.height * sites.scale : 2 * (radius + margin) - empty;
     if (end > 0 && island.kind === "beyond") {
       borders.push({
         x: beside ? end : width / 2,
@@ -63,13 +76,20 @@ function place(all: Island[], width: number) {
       });
     }
     const x = beside ? end + share / 2 : width / 2;
-    placed.push({ island, radius, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
+    placed.push({ island, radius, sites, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
     end += beside ? share : tall;
     height = beside ? Math.max(height, tall) : end;
   }
   if (beside) for (const one of placed) one.y += height / 2;
   for (const border of borders) border.length = beside ? height : width;
   return { placed, height, borders };
+}
+
+function fitSites(island: Island, status: Status, width: number): Placed["sites"] {
+  const groups = bySite(island.members, status);
+  if (groups.length === 0) return null;
+  const arranged = arrange(groups);
+  return { ...arranged, scale: Math.min(1, width / arranged.width) };
 }
 
 /** The line between this node's island and those that it does not hear. */
@@ -102,26 +122,10 @@ function Ring({ status, island, radius, x, y }: Placed & { status: Status }) {
     if (angle === undefined) return { x, y };
     return { x: x + radius * Math.cos(angle), y: y + radius * Math.sin(angle) };
   };
-  // Hundreds of links would hide those that are missing, so a large ring shows only this node's.
-  const shown = many
-    ? island.links.filter((pair) => pair.some((member) => member.is_self))
-    : island.links;
-  const pairs = shown.map((pair) => ({ pair, from: at(pair[0]), to: at(pair[1]) }));
   const hurt = new Set(island.gaps.flat());
-  const gaps = island.gaps.map((pair) => ({ from: at(pair[0]), to: at(pair[1]) }));
   return (
     <g class={`ring ${island.kind} ${many ? "many" : ""}`}>
-      {pairs.map(({ pair, from, to }) => (
-        <Bond status={status} pair={pair} from={from} to={to} named={members.length <= FEW} />
-      ))}
-      {gaps.map(({ from, to }) => (
-        <g class="gap">
-          <line x1={from.x} y1={from.y} x2={to.x} y2={to.y} />
-          <text x={(from.x + to.x) / 2} y={(from.y + to.y) / 2 + 5}>
-            ✕
-          </text>
-        </g>
-      ))}
+      <Links status={status} island={island} at={at} isNamed={() => members.length <= FEW} />
       {members.map((member) => (
         <Spot
           member={member}
@@ -135,9 +139,88 @@ function Ring({ status, island, radius, x, y }: Placed & { status: Status }) {
   );
 }
 
+/** An island whose nodes stand in the discs of their sites. */
+function Sites(props: Point & Arrangement & { status: Status; island: Island; scale: number }) {
+  const { status, island, discs, scale } = props;
+  const nodes = discs.flatMap((disc) => disc.nodes);
+  const points = new Map<Member, Point>(nodes.map((node) => [node.member, node]));
+  const x = props.x - scale * (props.left + props.width / 2);
+  const y = props.y - scale * (props.top + props.height / 2);
+  // The links to one site run close together, so only one of them has room for its figures.
+  const named = discs
+    .filter(({ group }) => discs.length <= FEW && !group.members.some((member) => member.is_self))
+    .map(({ group }) => group.members[0]);
+  const hurt = new Set(island.gaps.flat());
+  return (
+    <g class={`ring sites ${island.kind}`} transform={`translate(${x} ${y}) scale(${scale})`}>
+      {discs.map((disc) => (
+        <Site {...disc} />
+      ))}
+      <Links
+        status={status}
+        island={island}
+        at={(member) => points.get(member) ?? { x: 0, y: 0 }}
+        isNamed={(pair) => pair.some((member) => named.includes(member))}
+      />
+      {nodes.map((node) => (
+        <Spot {...node} hurt={hurt.has(node.member)} turned={false} />
+      ))}
+    </g>
+  );
+}
+
+function Site({ group, x, y, radius, isLow }: Disc) {
+  return (
+    <g class={`site ${group.isLate ? "late" : ""}`}>
+      <circle cx={x} cy={y} r={radius} />
+      <text x={x} y={isLow ? y + radius + 19 : y - radius - 9}>
+        {group.name}
+        <tspan dx={6}>{group.lag}</tspan>
+      </text>
+    </g>
+  );
+}
+
 interface Point {
   x: number;
   y: number;
+}
+
+/** The links of an island, and those that are missing. */
+function Links(props: {
+  status: Status;
+  island: Island;
+  at: (member: Member) => Point;
+  isNamed: (pair: [Member, Member]) => boolean;
+}) {
+  const { status, island, at, isNamed } = props;
+  // Hundreds of links would hide those that are missing, so a large ring shows only this node's.
+  const shown =
+    island.members.length >= MANY
+      ? island.links.filter((pair) => pair.some((member) => member.is_self))
+      : island.links;
+  const gaps = island.gaps.map((pair) => ({ from: at(pair[0]), to: at(pair[1]) }));
+  return (
+    <>
+      {shown.map((pair) => (
+        <Bond
+          status={status}
+          pair={pair}
+          from={at(pair[0])}
+          to={at(pair[1])}
+          named={isNamed(pair)}
+        />
+      ))}
+      {gaps.map(({ from, to }) => (
+        <g class="gap">
+          <line x1={from.x} y1={from.y} x2={to.x} y2={to.y} />
+          <text x={(from.x + to.x) / 2} y={(from.y + to.y) / 2 + 5}>
+            ✕
+          </text>
+        </g>
+      ))}
+    </>
+  );
 }
 
 /** A link. Only those of this node have figures, because nodes do not tell each other theirs. */

@@ -85,6 +85,7 @@ const needsSomebody = (table: Table) =>
 function declared(table: Table) {
   // A strict table has no conflicts that its policy could decide.
   const parts = [table.kind, table.consistency === "strict" ? "strict" : table.policy];
+  if (table.consistency === "zonal") parts.push("zonal");
   if (table.encoding === "typed") parts.push("typed");
   if (table.ttl_ms !== null) parts.push(`expires after ${span(table.ttl_ms)}`);
   if (table.fragments > 1) parts.push(`${table.fragments} fragments`);
