@@ -287,6 +287,9 @@ fn tables(text: &mut Text, tables: &[TableStatus]) {
     family("tombolo_table_unacknowledged", "Writes that some peer lacks.", |t| t.unacknowledged);
     family("tombolo_table_writes_total", "Writes made at this node.", |t| t.writes);
     family("tombolo_table_epoch", "Times the table was altered.", |t| t.epoch.into());
+    family("tombolo_table_zonal", "1 if the table is zonal, else 0.", |t| {
+        u64::from(t.declaration.is_zonal())
+    });
     let help = "Records hidden because their owner is down.";
     family("tombolo_table_hidden_records", help, |t| t.hidden);
     family("tombolo_sync_expected", "Records announced by syncs in progress.", |t| {

@@ -5,7 +5,8 @@ use tombolo::status::{
     DiscoveryStatus, DownReason, Evidence, FaultStatus, Freshness, HeldStatus, Latencies,
     LedgerStatus, LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus,
     NodeDown, PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
-    SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot, TableStatus, Verdict,
+    SiteStatus, SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot, TableStatus,
+    Verdict,
 };
 use tombolo::{Declaration, Kind, Status};
 
@@ -45,6 +46,7 @@ fn status() -> Status {
         verdict_line: "whole: n1 and n2 hear each other".into(),
         missing: vec![],
         members: vec![member("n1", true), member("n2", false)],
+        sites: vec![site("eu", "n1", 0), site("us", "n2", 250)],
         links: vec![link()],
         tables: vec![table("default")],
         discovery: build!(DiscoveryStatus {
@@ -93,6 +95,11 @@ fn status() -> Status {
             expires: at(11_000),
         })],
     })
+}
+
+fn site(name: &str, member: &str, lag_ms: u64) -> SiteStatus {
+    let lag = Duration::from_millis(lag_ms);
+    SiteStatus { name: name.into(), members: vec![member.into()], lag }
 }
 
 fn link() -> LinkStatus {
@@ -376,6 +383,8 @@ fn metrics_carry_what_the_status_says() {
         "tombolo_members{state=\"up\"} 2",
         "tombolo_link_lag_ops{peer=\"n2\"} 3",
         "tombolo_link_round_trip_seconds{peer=\"n2\"} 0.00025",
+        "tombolo_site_lag_seconds{site=\"us\"} 0.25",
+        "tombolo_table_zonal{table=\"default\"} 0",
         "tombolo_table_records{table=\"default\"} 7",
         "tombolo_table_bytes{table=\"default\"} 700",
         "tombolo_memory_limit_bytes 34",
