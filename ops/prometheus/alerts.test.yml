@@ -118,6 +118,37 @@ tests:
             exp_annotations:
               summary: n1 lacks the writes of n2 of the last 30s
               runbook: docs/alerts.md#tombolobehind
+  - name: TomboloSiteLags
+    interval: 1m
+    input_series:
+      - series: 'tombolo_site_lag_seconds{job="tombolo", instance="eu1", site="ap"}'
+        values: '30x9'
+      - series: 'tombolo_site_lag_seconds{job="tombolo", instance="us1", site="ap"}'
+        values: '20x9'
+      - series: 'tombolo_site_lag_seconds{job="tombolo", instance="eu1", site="us"}'
+        values: '0.55x9'
+      - series: 'tombolo_site_lag_seconds{job="tombolo", instance="eu1"}'
+        values: '15x9'
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: TomboloSiteLags
+        exp_alerts: []
+      - eval_time: 2m
+        alertname: TomboloSiteLags
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              site: ap
+            exp_annotations:
+              summary: Site ap lacks the writes of the last 30s
+              runbook: docs/alerts.md#tombolositelags
+          - exp_labels:
+              severity: warning
+              job: tombolo
+            exp_annotations:
+              summary: Site (no zone) lacks the writes of the last 15s
+              runbook: docs/alerts.md#tombolositelags
   - name: TomboloQueueOverflows
     interval: 1m
     input_series:
@@ -274,6 +305,12 @@ tests:
     input_series:
       - series: 'tombolo_table_ledger_dropped_total{job="tombolo", instance="n1", table="carts"}'
         values: '0 0 5x9'
+      - series: 'tombolo_table_zonal{job="tombolo", instance="n1", table="carts"}'
+        values: '0x9'
+      - series: 'tombolo_table_ledger_dropped_total{job="tombolo", instance="n1", table="sessions"}'
+        values: '0+500x9'
+      - series: 'tombolo_table_zonal{job="tombolo", instance="n1", table="sessions"}'
+        values: '1x9'
     alert_rule_test:
       - eval_time: 4m
         alertname: TomboloLedgerFull
@@ -404,6 +441,26 @@ tests:
               node: n2
             exp_annotations:
               summary: "n2 lacks 5000 entries of the strict tables"
+              runbook: docs/alerts.md#tombolostrictbehind
+  - name: TomboloStrictBehind allows the entries of one second
+    interval: 1m
+    input_series:
+      - series: 'tombolo_strict_applied_index{job="tombolo", instance="n1"}'
+        values: '0+300000x9'
+      - series: 'tombolo_strict_lag_entries{job="tombolo", instance="n1", node="far"}'
+        values: '1750x9'
+      - series: 'tombolo_strict_lag_entries{job="tombolo", instance="n1", node="slow"}'
+        values: '9000x9'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: TomboloStrictBehind
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              node: slow
+            exp_annotations:
+              summary: slow lacks 9000 entries of the strict tables
               runbook: docs/alerts.md#tombolostrictbehind
   - name: TomboloTooFewNodes
     interval: 1m

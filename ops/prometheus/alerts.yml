@@ -53,6 +53,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} lacks the writes of {{ $labels.node }} of the last {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#tombolobehind
+      - alert: TomboloSiteLags
+        expr: max by (job, site) (tombolo_site_lag_seconds) > 10
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Site {{ or $labels.site \"(no zone)\" }} lacks the writes of the last {{ $value | humanizeDuration }}"
+          runbook: docs/alerts.md#tombolositelags
       - alert: TomboloQueueOverflows
         expr: rate(tombolo_link_overflows_total[5m]) > 0
         for: 5m
@@ -127,7 +135,10 @@ groups:
           summary: "{{ $labels.instance }} cannot look for other nodes"
           runbook: docs/alerts.md#tombolodiscoveryfails
       - alert: TomboloLedgerFull
-        expr: increase(tombolo_table_ledger_dropped_total[1h]) > 0
+        # The sites of a zonal table have conflicts all the time.
+        expr: |
+          increase(tombolo_table_ledger_dropped_total[1h]) > 0
+          unless max_over_time(tombolo_table_zonal[1h]) == 1
         for: 0m
         labels:
           severity: warning
@@ -175,7 +186,11 @@ groups:
           summary: "Voters of {{ $labels.job }} are away: {{ $value }}"
           runbook: docs/alerts.md#tombolostrictvoteraway
       - alert: TomboloStrictBehind
-        expr: max by (job, node) (tombolo_strict_lag_entries) > 1000
+        # A far member always lacks the entries of one round trip, so those of a second are allowed.
+        expr: |
+          max by (job, node) (tombolo_strict_lag_entries) > 1000
+          unless max by (job, node) (tombolo_strict_lag_entries)
+          < on (job) group_left max by (job) (deriv(tombolo_strict_applied_index[5m]))
         for: 5m
         labels:
           severity: warning
