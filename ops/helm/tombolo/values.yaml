@@ -17,6 +17,10 @@ tlsSecretName: ""
 # `required` puts every node on a machine of its own. `preferred` allows fewer machines than nodes.
 antiAffinity: required
 
+# The regions of a Kubernetes cluster that spans several, such as [eu-west-1, us-east-1]. The nodes
+# are spread evenly over them, and each gets the Service RELEASE-REGION with only its own nodes.
+sites: []
+
 # The volume of each node, for snapshots and the log of strict tables.
 storage:
   size: 4Gi

@@ -3,6 +3,15 @@
 {{- $scheme := empty .Values.tlsSecretName | ternary "HTTP" "HTTPS" }}
 {{- if lt (int .Values.replicas) 1 }}
 {{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all, use `helm uninstall`" }}
+{{- end }}
+{{- if .Values.sites }}
+{{- if semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version }}
+{{- fail "sites needs Kubernetes 1.34 or later: older versions do not label pods with their region" }}
+{{- else if hasKey .Values.settings "zone" }}
+{{- fail "sites does not go with settings.zone, which would put all nodes into one site" }}
+{{- else if lt (int .Values.replicas) (len .Values.sites) }}
+{{- fail "replicas must be at least the number of sites" }}
+{{- end }}
 {{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -36,7 +45,20 @@ spec:
         fsGroup: 7381
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      {{- if .Values.sites }}
+      # Otherwise Kubernetes evicts all pods of a site that is cut off for five minutes.
+      tolerations:
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
+      {{- end }}
       topologySpreadConstraints:
+        {{- with .Values.sites }}
+        - topologyKey: topology.kubernetes.io/region
+          maxSkew: 1
+          minDomains: {{ len . }}
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {app: {{ $name }}}
+        {{- end }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           # `DoNotSchedule` would refuse every machine that has no zone.
@@ -44,6 +66,13 @@ spec:
           labelSelector:
             matchLabels: {app: {{ $name }}}
       affinity:
+        {{- with .Values.sites }}
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+              - matchExpressions:
+                  - {key: topology.kubernetes.io/region, operator: In, values: {{ toJson . }}}
+        {{- end }}
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -71,10 +100,14 @@ spec:
             - name: TOMBOLO_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: TOMBOLO_DISCOVERY, value: "dns:{{ $name }}-nodes:7381"}
+            {{- if not (hasKey .Values.settings "expect") }}
             # The number of replicas.
             - {name: TOMBOLO_EXPECT, value: "{{ .Values.replicas }}"}
+            {{- end }}
             - {name: TOMBOLO_LISTEN, value: "0.0.0.0:7381"}
+            {{- if not (hasKey .Values.settings "advertise") }}
             - {name: TOMBOLO_ADVERTISE, value: "$(TOMBOLO_NAME).{{ $name }}-nodes:7381"}
+            {{- end }}
             {{- if not (hasKey .Values.settings "zone") }}
             # Kubernetes 1.35 copies these labels from the machine. A missing label is empty.
             - name: REGION

@@ -22,3 +22,18 @@ spec:
   selector: {app: {{ .Release.Name }}}
   ports:
     - {name: cluster, port: 7381}
+{{- range .Values.sites }}
+---
+# For the clients of one site. `trafficDistribution` knows no regions: for a zone without a ready
+# pod, it would choose among all sites.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-{{ . }}
+  labels: {app: {{ $.Release.Name }}}
+spec:
+  selector: {app: {{ $.Release.Name }}, topology.kubernetes.io/region: {{ quote . }}}
+  ports:
+    - {name: redis, port: 7379}
+    - {name: http, port: 7380}
+{{- end }}
