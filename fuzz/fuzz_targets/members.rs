@@ -55,7 +55,7 @@ impl Victim {
         victim.carry_out(effects);
         victim.write(b"a");
         victim.write(b"b");
-        victim.handle(Event::Linked { peer: peer(), members: Vec::new() });
+        victim.handle(Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
         let epochs = Epochs::default();
         victim.hear(Message::Declare { name: TABLE.into(), declaration, epochs });
         victim.hear(Message::Join(JoinState::Joined));

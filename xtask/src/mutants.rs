@@ -45,6 +45,9 @@ const TESTS: [[&str; 2]; 6] = [
 /// The arguments of the simulator that choose the schedules with streams.
 const WITH_STREAMS: [&str; 4] = ["--first", "2", "--every", "16"];
 
+/// Those that choose schedules with sites.
+const WITH_SITES: [&str; 4] = ["--first", "13", "--every", "13"];
+
 /// Runs all mutants, or those whose names contain one of `names`.
 pub fn run(names: &[String]) -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has a parent")?;
@@ -233,6 +236,7 @@ fn simulate(simulator: &Path, mutant: &str, seeds: u64) -> Result<Option<(u64, S
     let run = Command::new(simulator)
         .args(["--first", "1", "--seeds", &seeds.to_string()])
         .args(WITH_STREAMS.iter().filter(|_| mutant.starts_with("stream:")))
+        .args(WITH_SITES.iter().filter(|_| mutant.starts_with("21:")))
         .env(SWITCH, mutant)
         .output()?;
     let said = String::from_utf8_lossy(&run.stdout);

@@ -148,7 +148,7 @@ pub struct SiteStatus {
     /// Names of the members, as far as this node has been linked with them.
     pub members: Vec<String>,
     /// Time for which this node has had a write that no member of the site has reported: 0 for
-    /// its own. Strict tables do not count. While clients write, it is at least about the round trip.
+    /// its own. Strict tables do not count. While clients write, it is a round trip or more.
     #[serde(with = "json::millis", rename = "lag_ms")]
     pub lag: Duration,
 }

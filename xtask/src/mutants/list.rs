@@ -6,6 +6,7 @@ mod data;
 mod healing;
 mod nodes;
 mod records;
+mod sites;
 mod streams;
 mod tables;
 
@@ -48,4 +49,5 @@ pub(super) fn mutants() -> impl Iterator<Item = &'static Mutant> {
         .chain(captures::MUTANTS)
         .chain(catching_up::MUTANTS)
         .chain(healing::MUTANTS)
+        .chain(sites::MUTANTS)
 }

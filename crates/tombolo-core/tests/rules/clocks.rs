@@ -83,7 +83,7 @@ fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value()
     };
     node.handle(NOW, Event::Heard { id: peer(), address: "peer:1".into(), up: true });
     assert_eq!(values_left(&node), 1);
-    node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     assert_eq!(values_left(&node), 0);
 }
 

@@ -76,7 +76,7 @@ fn a_table_opens_in_all_fragments_at_once() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
     // It begins the cluster, since there is nobody to look for.
     node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-    node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     let (_, effects) = node.create(NOW, "t", three()).unwrap();
     assert_eq!(told(&effects).len(), 3);
     let later = NOW.plus(2_000);
@@ -113,11 +113,11 @@ fn an_alteration_of_one_fragment_is_one_of_all() {
     ));
     // Here it is altered in all fragments as well, and not in their number.
     let again = Declaration { merge: Merge::Hold, ..altered };
-    let effects = node.alter("t", again.clone()).unwrap();
+    let effects = node.alter(NOW, "t", again.clone()).unwrap();
     assert_eq!(told(&effects).len(), 3);
     let fewer = Declaration { fragments: 2, ..again };
     assert!(matches!(
-        node.alter("t", fewer),
+        node.alter(NOW, "t", fewer),
         Err(AdminError::Fragments { ours: 3, wanted: 2, .. })
     ));
 }
@@ -185,7 +185,8 @@ fn a_new_peer_hears_of_dropped_tables_first() {
     node.create(NOW, "t", Declaration::default()).unwrap();
     node.drop_table("t").unwrap();
     node.create(NOW, "t", Declaration::default()).unwrap();
-    let effects = node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    let effects =
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
     let place = |wanted: &dyn Fn(&Message) -> bool| {
         let sent =
@@ -218,7 +219,7 @@ fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
     let opens = |in_use| {
         let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
         node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
-        node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
         let message = Message::Join(JoinState::Joined);
         node.handle(NOW, Event::Received { from: peer().incarnation(), message });
         let used = Epochs::from_past(Vec::new(), true).unwrap();

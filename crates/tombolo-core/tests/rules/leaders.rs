@@ -45,7 +45,7 @@ fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let address = format!("{}:1", leader.name);
     let member = Member { id: leader.clone(), address, ..node.members().me().member.clone() };
     let members = vec![Member { linked_to: Vec::new(), ..member }];
-    node.handle(NOW, Event::Linked { peer: leader.clone(), members });
+    node.handle(NOW, Event::Linked { peer: leader.clone(), site: String::new(), members });
     receives(node, leader, declaration());
     receives(node, leader, atomic(AtomicMessage::Ready));
     let effects = receives(node, leader, follows(&[leader], true));
@@ -254,7 +254,7 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
         now += 1_000;
         let mut handle = |later, event| node.handle(Millis(now + later), event);
         let from = peer().incarnation();
-        handle(0, Event::Linked { peer: peer(), members: Vec::new() });
+        handle(0, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
         let following = follows(&[&me(), &peer()], true);
         for message in [declaration(), Message::Join(JoinState::Joined), following] {
             handle(0, Event::Received { from, message });

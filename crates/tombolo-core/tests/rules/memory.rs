@@ -51,6 +51,6 @@ pub fn peer() -> NodeId {
 /// A node with a link to the peer.
 pub fn linked() -> Node<Memory> {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     node
 }

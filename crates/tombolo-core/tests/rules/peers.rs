@@ -25,7 +25,10 @@ pub(crate) fn receives(node: &mut Node<Memory>, from: &NodeId, message: Message)
 
 /// Links a peer that has the table `t` as well.
 pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
-    let mut effects = node.handle(NOW, Event::Linked { peer: peer.clone(), members: Vec::new() });
+    let mut effects = node.handle(
+        NOW,
+        Event::Linked { peer: peer.clone(), site: String::new(), members: Vec::new() },
+    );
     effects.extend(receives(node, peer, declaration()));
     effects
 }
@@ -208,7 +211,7 @@ fn a_process_that_has_not_joined_fills_nobody() {
 #[test]
 fn a_node_that_has_joined_stays_ready_while_a_new_table_opens() {
     let mut node = begun();
-    node.handle(NOW, Event::Linked { peer: peer(), members: Vec::new() });
+    node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     receives(&mut node, &peer(), Message::Join(JoinState::Joined));
     let effects = receives(&mut node, &peer(), declaration());
     assert!(session(effects, &peer()).is_some(), "the table is being filled");

@@ -31,6 +31,7 @@ mod routes;
 mod scanning;
 mod scripting;
 mod sentinel;
+mod sites;
 mod spring;
 mod statistics;
 mod streams;

@@ -249,6 +249,9 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
 /// Runs the commands of an operator.
 fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let done = match words[0] {
+        "alter" if world.config.database => {
+            world.alter(process, "t0", Declaration::database(declaration(&words[2..]).consistency))
+        }
         "alter" => world.alter(process, "t0", declaration(&words[2..])),
         "drop" => world.drop_table(process, 0),
         "forget" => world.forget(process, count(words[2]) as usize),

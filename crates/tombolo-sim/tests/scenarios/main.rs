@@ -17,6 +17,7 @@ mod pausing;
 mod peers;
 mod policies;
 mod renewals;
+mod sites;
 mod streams;
 mod torn_streams;
 

@@ -10,8 +10,8 @@ impl Node {
     /// In a cluster with a [zonal](crate::Consistency::Zonal) table, only the members of this
     /// node's site count. So a site that is cut off serves, although its strict tables refuse.
     ///
-    /// In any other cluster with strict tables, a node has a majority while it serves them. That outlasts
-    /// the election of a leader.
+    /// In any other cluster with strict tables, a node has a majority while it serves them. That
+    /// outlasts the election of a leader.
     ///
     /// Otherwise it must be linked with more than half of the [members](Node::members), itself
     /// included. Exactly half is a majority if it has the member with the lowest name. Members that

@@ -32,8 +32,8 @@ fn slowness(link: &Link) -> Option<String> {
     let took = link.slowest.took().max(link.unanswered_millis());
     (took >= SLOW).then(|| {
         format!(
-            "answers took up to {}.{} s in the last minute, and writes wait for them: check the \
-             CPU of {} and the network",
+            "answers took up to {}.{} s in the last minute, and writes wait for them, except those \
+             of zonal tables in other sites: check the CPU of {} and the network",
             took / 1_000,
             took % 1_000 / 100,
             link.peer.name,

@@ -1,7 +1,7 @@
 //! Changes that roll through a running cluster, one node after the other, without a loss.
 
 use crate::common::{builder, content, equal, tables, until, whole};
-use tombolo::{Node, NodeBuilder};
+use tombolo::{Consistency, Definition, Node, NodeBuilder, Table};
 use tombolo_world::{apply, simulated};
 
 /// Restarts the nodes one after the other, with the settings that `change` makes. Each must have
@@ -136,4 +136,16 @@ async fn a_new_node_keeps_to_the_level_of_an_older_cluster() {
     until("they are linked", || !new.status().links.is_empty()).await;
     assert_eq!([new.status().level, old.status().level], [lowest; 2]);
     assert_eq!(std::fs::read(&files[0]).unwrap(), std::fs::read(&files[1]).unwrap());
+}
+
+#[tokio::test]
+async fn a_zonal_table_needs_a_finished_upgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("level"), "15\n").unwrap();
+    let node = builder("n1").zone("eu/a").data_dir(dir.path()).start().await.unwrap();
+    let zonal = || Definition::<Table<u64, u64>>::new("sessions").consistency(Consistency::Zonal);
+    let error = node.open(zonal()).await.unwrap_err().to_string();
+    assert!(error.contains("consistency=zonal") && error.contains("upgrade finish"), "{error}");
+    node.admin().finish_upgrade().unwrap();
+    node.open(zonal()).await.unwrap().insert(&1, &2).await.unwrap();
 }

@@ -353,4 +353,22 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         right: "self.greet(it)",
         wrong: "()",
     },
+    Planted {
+        name: "a site needs the majority of the whole cluster",
+        file: "tombolo/src/node/majority.rs",
+        right: "has_others && node.has_zonal_tables()",
+        wrong: "false",
+    },
+    Planted {
+        name: "the lag of a site is always 0",
+        file: "tombolo/src/report/sites.rs",
+        right: "least.unwrap_or(0)",
+        wrong: "0",
+    },
+    Planted {
+        name: "a new node is filled from other sites",
+        file: "tombolo-core/src/node/replication/first.rs",
+        right: "near.is_empty() && !cx.catalog[id].opens_in_its_site()",
+        wrong: "!far.is_empty()",
+    },
 ];

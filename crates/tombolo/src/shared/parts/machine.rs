@@ -38,7 +38,7 @@ pub(in crate::shared) struct Peers {
     links: Vec<Arc<Link>>,
     /// The links that get this node's ops: all but those to the followers in other sites.
     receivers: Vec<Arc<Link>>,
-    /// The sorted names of all peers. The list is shared, because each fully acknowledged write returns it.
+    /// The sorted names of all peers, shared because each fully acknowledged write returns them.
     names: Arc<[String]>,
     /// Ops that are not queued yet.
     outgoing: Ops,

@@ -1,0 +1,125 @@
+//! Zonal tables (rule 21). The nodes 0 and 2 are one site, and 1 and 3 the other.
+
+use crate::scenario;
+
+fn in_two_sites(consistency: &str, story: &str) {
+    let beginning = "sites 2 \n start all \n wait 60 \n link all \n wait 300";
+    scenario(4, &format!("database consistency={consistency} \n {beginning} \n {story} \n whole"));
+}
+
+/// Returns the lines that apply `command` to the links from the first site to the second.
+fn between(command: &str, rest: &str) -> String {
+    ["0 1", "0 3", "2 1", "2 3"].map(|pair| format!("{command} {pair} {rest}\n")).concat()
+}
+
+#[test]
+fn a_write_is_done_while_nothing_reaches_the_other_site() {
+    let hold = between("hold", "ops 200");
+    let story = "leads 0
+        leads 1
+        send 2 INCRBY k0 1
+        send 3 INCRBY k0 10
+        wait 30
+        done 2
+        acked 0
+        read 2 GET k0 = 11
+        read 3 GET k0 = 10
+        wait 300
+        read 3 GET k0 = 11";
+    in_two_sites("zonal", &format!("{hold}{story}"));
+}
+
+/// No time passes, so no report can call for a sync.
+#[test]
+fn a_write_crosses_only_to_the_leader_which_passes_it_on() {
+    in_two_sites(
+        "zonal",
+        "send 0 SET k0 a
+         deliver 0 3 ops 9
+         read 3 EXISTS k0 = 0
+         deliver 0 1 ops 9
+         deliver 1 3 ops 9
+         read 3 GET k0 = a",
+    );
+}
+
+#[test]
+fn a_follower_gets_the_difference_after_a_cut_from_its_leader() {
+    let (cut, heal) = (between("cut", ""), between("heal", ""));
+    let story = format!(
+        "{cut} wait 200
+         send 0 SET k0 a
+         wait 30
+         {heal} link 0 3
+         link 2 3
+         rest
+         read 3 EXISTS k0 = 0
+         wait 600
+         read 3 GET k0 = a"
+    );
+    in_two_sites("zonal", &story);
+}
+
+#[test]
+fn a_follower_fetches_what_its_leader_cannot_reach() {
+    in_two_sites(
+        "zonal",
+        "cut 0 1
+         cut 2 1
+         wait 200
+         send 0 SET k0 a
+         wait 3000
+         read 1 GET k0 = a",
+    );
+}
+
+#[test]
+fn exec_fails_only_for_a_far_write_to_its_own_key() {
+    in_two_sites(
+        "zonal",
+        "send 1 SET k3 warm
+         wait 30
+         watch-key 2 k0
+         exec 2 SET k2 first
+         send 1 SET k1 other
+         deliver 1 0 ops 9
+         wait 30
+         read 2 GET k2 = first
+         watch-key 2 k0
+         exec 2 SET k2 second
+         send 1 SET k0 own ; DEL k0
+         deliver 1 0 ops 9
+         wait 30
+         read 2 GET k2 = first",
+    );
+}
+
+#[test]
+fn the_new_leader_of_a_site_has_the_last_writes_of_the_former_one() {
+    in_two_sites(
+        "ordered",
+        "hold 0 1 ops 100
+         hold 0 3 ops 100
+         send 0 SET k0 a
+         alter 1 consistency=zonal
+         hold 0 1 messages 100
+         wait 50
+         fails leads 1
+         wait 400
+         leads 1
+         read 1 GET k0 = a",
+    );
+}
+
+#[test]
+fn a_table_that_becomes_ordered_has_one_leader_at_once() {
+    in_two_sites(
+        "zonal",
+        "leads 1
+         alter 1 consistency=ordered
+         fails leads 1
+         wait 300
+         leads 0
+         led",
+    );
+}

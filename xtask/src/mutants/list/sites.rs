@@ -1,0 +1,62 @@
+//! Mutants of zonal tables.
+
+use super::Mutant;
+
+pub(super) const MUTANTS: &[Mutant] = &[
+    Mutant {
+        name: "21: a writer waits for other sites",
+        seeds: 200,
+        file: "progress.rs",
+        right: "!self.far.contains(&peer)",
+        wrong: "true",
+    },
+    Mutant {
+        name: "21: an op goes to every node of another site",
+        seeds: 2000,
+        file: "table/atomic.rs",
+        right: "!self.is_far(peer) || self.duty.far_leaders.contains(&peer)",
+        wrong: "true",
+    },
+    Mutant {
+        name: "21: a leader does not pass on the ops of other sites",
+        seeds: 0,
+        file: "table/atomic.rs",
+        right: "arrival == Arrival::InOrder && self.is_far(from)",
+        wrong: "false",
+    },
+    Mutant {
+        name: "21: a follower syncs with other sites",
+        seeds: 0,
+        file: "table/atomic.rs",
+        right: "self.duty.relay.as_ref().filter(|_| self.is_far(peer))",
+        wrong: "self.duty.relay.as_ref().filter(|_| false)",
+    },
+    Mutant {
+        name: "21: a follower leaves to its leader what that cannot reach",
+        seeds: 0,
+        file: "node/replication/sites.rs",
+        right: "!is_cut || behind < cx.settings.ask_timeout",
+        wrong: "true",
+    },
+    Mutant {
+        name: "21: the leader of a site does not wait for the former leader",
+        seeds: 0,
+        file: "node/leadership.rs",
+        right: "self.former.is_none()",
+        wrong: "true",
+    },
+    Mutant {
+        name: "data: WATCH misses the writes of other sites",
+        seeds: 0,
+        file: "recent.rs",
+        right: "known.is_some_and(|(recent, _)| recent.spares(keys, checked))",
+        wrong: "known.is_some()",
+    },
+    Mutant {
+        name: "data: WATCH fails for every write of another site",
+        seeds: 0,
+        file: "keyspace.rs",
+        right: "table.leads() && self.rules.is_ordered",
+        wrong: "false",
+    },
+];
