@@ -153,12 +153,13 @@ impl<S: Store> Writer<'_, '_, S> {
         if !self.keyspace.folder.plan(self.table.roster(), self.table.claims()) {
             return Upkeep::default();
         }
-        let leads = self.leads();
+        // Two leaders would answer each other's seals with new ones for ever.
+        let leads = self.leads() && self.table.is_first_site();
         let mut transaction = self.begin_upkeep();
         let knowledge =
             Knowledge::of(self.table, &self.keyspace.cleaner.attendance, self.keyspace.is_level_15);
         let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
-        let needs_leader = !leads && transaction.written() > 0;
+        let needs_leader = !self.leads() && transaction.written() > 0;
         if leads && has_more.is_ok() {
             let done = self.commit(transaction.finish(), Order::Leader);
             debug_assert!(done.is_ok(), "a fold needs no room, and the node leads");

@@ -329,7 +329,7 @@ impl World {
         let tables: Vec<TableId> = attached.map(|(table, _)| *table).collect();
         for table in tables {
             // `Attach` announces where the ops resume, so that the peer notices the gap (rule 13).
-            let seq = self.procs[process].look(table, |t| t.last_written()).unwrap_or(0);
+            let seq = self.procs[process].look(table, |t| t.resume()).unwrap_or(0);
             self.send(process, to, &Message::Attach { table, seq });
             self.acknowledge(process, table, to);
         }

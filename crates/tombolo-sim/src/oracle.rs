@@ -108,6 +108,11 @@ impl Log {
         self.declared.values().flatten().any(Declaration::is_zonal)
     }
 
+    /// Tests if any process has had the table as a zonal one in the epoch of `op`.
+    pub fn is_zonal(&self, op: &Op) -> bool {
+        self.declared.get(&op.mark.epoch).into_iter().flatten().any(Declaration::is_zonal)
+    }
+
     /// Tests if a newer event may remove an older one that its writer had not seen: according to
     /// some process, the last writer won in at least one epoch from `older` to `newer`.
     pub fn may_beat(&self, older: u8, newer: u8) -> bool {

@@ -71,3 +71,15 @@ fn a_proposal_folds_no_run() {
     let failure = run_seed(158_338_516_450_338, 600, false).failure;
     assert!(failure.is_none(), "{failure:?}");
 }
+
+#[test]
+fn the_faults_of_zonal_tables_stay_mended() {
+    for (seed, case) in [
+        (1_302_444, "the leaders of two sites seal the same sums"),
+        (1_305_070, "a table opens before its filling has begun"),
+        (1_305_824, "the write of a later epoch counts as the later one"),
+    ] {
+        let failure = run_seed(seed, 600, false).failure;
+        assert!(failure.is_none(), "{case}: {failure:?}");
+    }
+}

@@ -13,7 +13,7 @@ mod thread;
 
 pub use macro_rules_attribute::apply;
 
-use machine::{Machine, Program};
+use machine::{Machine, Order};
 use parking_lot::Mutex;
 use process::Process;
 use std::fmt::Debug;
@@ -33,18 +33,6 @@ static TRACE: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
 
 /// A task that stays on its thread.
 pub type Local = Pin<Box<dyn Future<Output = ()>>>;
-
-/// A change that turmoil allows only between two steps.
-enum Order {
-    Add(&'static Machine),
-    /// Drops all tasks of the machine, and starts its kernel again.
-    Boot(&'static Machine, Option<(&'static Process, Program)>),
-    Halt(&'static Machine),
-    /// Sets the longest delay between two machines.
-    Delay(&'static Machine, &'static Machine, Duration),
-    /// Sets the shortest and the longest one.
-    Distance(&'static Machine, &'static Machine, Duration),
-}
 
 /// Gives an order. It is carried out after this step, even if the result is dropped.
 fn order(order: Order) -> impl Future<Output = ()> {

@@ -3,7 +3,7 @@
 use crate::chance;
 use crate::disk::Disk;
 use crate::process::Process;
-use crate::{Order, network, now, order};
+use crate::{network, now, order};
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -42,6 +42,18 @@ pub struct Clock {
     pub drift: i64,
     /// A time of the run.
     pub since: Duration,
+}
+
+/// A change that turmoil allows only between two steps.
+pub(crate) enum Order {
+    Add(&'static Machine),
+    /// Drops all tasks of the machine, and starts its kernel again.
+    Boot(&'static Machine, Option<(&'static Process, Program)>),
+    Halt(&'static Machine),
+    /// Sets the longest delay between two machines.
+    Delay(&'static Machine, &'static Machine, Duration),
+    /// Sets the shortest and the longest one.
+    Distance(&'static Machine, &'static Machine, Duration),
 }
 
 impl Machine {

@@ -66,8 +66,8 @@ settings! {
     /// Name of the node, unique in the cluster [default: host name and cluster port].
     "name" name: Option<String> = NAME;
 
-    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. Each site has a leader
-    /// of the zonal tables, and the voters of strict tables are spread over sites and zones
+    /// Place of the node: a zone such as eu, or a zone of a site such as eu/a. Each site has a
+    /// leader of the zonal tables, and the voters of strict tables are spread over sites and zones
     /// [default: a zone of its own].
     "zone" zone: Option<String> = ZONE;
 

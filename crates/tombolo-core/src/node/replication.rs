@@ -135,6 +135,8 @@ impl Replicated {
             // Each removed-ahead dot takes memory until `seen` covers it (rule 13).
             let too_far = table.origins().removed_ahead_len() > table.limits().removed_ahead;
             let is_first = !filling.has_synced();
+            // A new zonal table may have opened without a filling.
+            let has_begun = filling.has_begun() || cx.catalog[id].writable;
             let is_busy = is_first && peers.keys().any(|peer| table.asking(*peer).is_some());
             for peer in sources {
                 let was_idle = table.asking(peer).is_none();
@@ -150,7 +152,7 @@ impl Replicated {
                 // fill the gaps of an origin that died before sending its ops.
                 let behind = lag >= sync_interval || too_far && lag > 0;
                 // During its first filling, a table syncs with one peer at a time.
-                let waits = is_first && (is_busy || !filling.has_begun() || !due.is_empty());
+                let waits = is_first && (is_busy || !has_begun || !due.is_empty());
                 let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
                 if was_idle && is_wanted && !waits || stuck {
                     due.push(peer);
@@ -470,8 +472,8 @@ impl Replication {
 
 /// Reports.
 impl Replication {
-    /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the table is being
-    /// filled, because the table then has only a part of its island's content.
+    /// Reports this node's complete `seen` to a peer that is held or far. Does nothing while the
+    /// table is being filled, because the table then has only a part of its island's content.
     pub(super) fn tell_standing(
         &mut self,
         cx: &mut Context<impl Tables>,

@@ -52,6 +52,12 @@ impl<S: Store> Table<S> {
         !self.peers.far().is_empty()
     }
 
+    /// Returns true unless the leader of another site is to do the work that no two leaders may do
+    /// at once.
+    pub fn is_first_site(&self) -> bool {
+        self.duty.far_leaders.iter().all(|leader| self.me() < *leader)
+    }
+
     /// Returns true if this node's ops are sent to the attached `peer`. Another site gets them
     /// through its leader.
     pub fn sends_to(&self, peer: Incarnation) -> bool {

@@ -14,9 +14,19 @@ impl<S: Store> Table<S> {
     /// Starts sending our ops to `peer`. Returns the number for the `Attach` message: our last op
     /// that is not sent to the peer.
     pub fn attach(&mut self, peer: Incarnation) -> u64 {
-        let base = self.last_written();
+        let base = self.resume();
         self.peers.attach(peer, base);
         base
+    }
+
+    /// Notes that the ops go on to a peer that may have missed some. Returns the number for the
+    /// `Attach` message.
+    pub fn resume(&mut self) -> u64 {
+        // That number shows no gap among the ops that were passed on from other sites.
+        if self.has_far_peers() {
+            self.content.replica_mut().note_unrelayed();
+        }
+        self.last_written()
     }
 
     /// Returns true if our ops go to `peer`.

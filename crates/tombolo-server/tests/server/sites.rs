@@ -8,7 +8,7 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::fleet::insist;
+use crate::support::fleet::{Fleet, insist};
 use crate::support::{Client, Server, heal, until, web, whole};
 
 /// Starts two nodes in Europe, and then two in America. The database 1 is zonal.
@@ -67,7 +67,7 @@ fn clients_stay_in_their_site_also_while_it_is_cut_off() {
 #[apply(simulated)]
 fn the_lag_is_the_age_of_the_first_write_that_a_site_lacks() {
     let servers = sites();
-    let (mut eu, mut us) = (client(&servers[1]), client(&servers[3]));
+    let [mut eu, mut us] = [1, 3].map(|at| client(&servers[at]));
     part(&servers);
     sleep(Duration::from_secs(20));
     assert_eq!(lag_of_america(&servers[0]), Duration::ZERO);
@@ -98,12 +98,12 @@ fn wait_counts_the_copies_in_other_sites() {
 #[apply(simulated)]
 fn watch_sees_the_writes_of_other_sites_to_its_keys_only() {
     let servers = sites();
-    let (mut eu, mut us) = (client(&servers[1]), client(&servers[3]));
+    let [mut eu, mut us] = [1, 3].map(|at| client(&servers[at]));
     for (writes, result) in [
         (&["set other 1"][..], json!([1])),
-        (&["set watched 1"], json!(null)),
-        (&["del watched"], json!(null)),
-        (&["set watched 1", "del watched"], json!(null)),
+        (&["set watched 1"], json!([])),
+        (&["del watched"], json!([])),
+        (&["set watched 1", "del watched"], json!([])),
     ] {
         eu.ask("watch watched", "+OK|");
         writes.iter().for_each(|write| drop(us.call(write)));
@@ -119,4 +119,20 @@ fn a_table_that_would_hold_its_merges_cannot_be_zonal() {
     let (_server, mut client) = crate::support::server();
     client.refused("tombolo create t consistency zonal merge hold", &["merge=auto"]);
     client.refused("tombolo create t consistency zonal kind bag", &["consistency=eventual"]);
+}
+
+#[apply(simulated)]
+fn a_node_that_starts_alone_still_knows_the_members_of_its_site() {
+    let mut fleet = Fleet::new("n1@eu n2@us n3@us n4@us");
+    insist(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
+    fleet.until_whole();
+    for (node, name, serves) in [("n4@us", "n4", false), ("n1@eu", "n1", true)] {
+        fleet.isolate(name);
+        fleet.stop(name);
+        fleet.start(node);
+        sleep(Duration::from_secs(60));
+        until("it has its tables", || fleet[name].node.status().ready);
+        assert_eq!(fleet[name].node.lacks_majority().is_none(), serves, "{name}");
+        fleet.heal();
+    }
 }

@@ -239,10 +239,11 @@ impl World {
         }
         let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
         let last = stamp(dots.last());
+        let epoch = self.op(dots[0]).mark.epoch;
         let commit = Commit {
             times: time..=last.millis().0.max(time),
             latest: self.clients.latest,
-            stamps: stamp(dots.first()).0..=last.0,
+            stamps: (epoch, stamp(dots.first()).0)..=(epoch, last.0),
             knew,
             replaced,
         };

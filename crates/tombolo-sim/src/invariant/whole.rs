@@ -10,7 +10,7 @@ use crate::config::SYNC_INTERVAL;
 use crate::oracle::Op;
 use crate::violation::Violation;
 use crate::world::World;
-use tombolo_core::{Dot, TableId, VersionVector};
+use tombolo_core::{Dot, Incarnation, TableId, VersionVector};
 
 const WHOLE: &str = "transactions are whole";
 
@@ -76,21 +76,25 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
 
 /// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
 ///
-/// An op of a zonal table does not name the ops of other sites. They precede it only on the links
-/// of its own site, from which a fault may drop them.
+/// An op of a zonal table does not name the ops of other sites. They precede it on the links of its
+/// own site, which a fault may make it bypass.
 fn followed<'a>(
     world: &'a World,
     view: &'a View<'_>,
     op: &'a Op,
 ) -> impl Iterator<Item = Dot> + 'a {
     let writer = world.by_incarnation[&op.dot.origin];
-    let is_far = move |other| world.are_far(writer, world.by_incarnation[&other]);
-    let follows_all =
-        !view.log.was_zonal() || world.config.calm && !is_far(view.process.incarnation);
+    let viewer = world.by_incarnation[&view.process.incarnation];
+    let may_lack = move |origin: &Incarnation| {
+        let origin = world.by_incarnation[origin];
+        view.log.is_zonal(op)
+            && world.are_far(writer, origin)
+            && (!world.config.calm || world.are_far(writer, viewer))
+    };
     let had = op.leader_had.iter().flat_map(VersionVector::iter);
-    let lacked = had.filter(move |(origin, _)| follows_all || !is_far(*origin)).flat_map(
-        |(origin, last)| (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq }),
-    );
+    let lacked = had.filter(move |(origin, _)| !may_lack(origin)).flat_map(|(origin, last)| {
+        (view.seen.reach(origin) + 1..=last).map(move |seq| Dot { origin, seq })
+    });
     lacked.filter(|dot| view.log.find(*dot).is_some_and(|op| op.leader_had.is_some()))
 }
 

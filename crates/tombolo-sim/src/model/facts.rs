@@ -22,8 +22,8 @@ pub(crate) struct Commit {
     pub(crate) times: RangeInclusive<u64>,
     /// The latest time that any process had had.
     pub(crate) latest: u64,
-    /// The stamps of its writes, which order concurrent values.
-    pub(crate) stamps: RangeInclusive<u64>,
+    /// The epochs and stamps of its writes, which order concurrent values.
+    pub(crate) stamps: RangeInclusive<(u8, u64)>,
     /// The writer's knowledge of each earlier transaction.
     pub(crate) knew: Vec<Known>,
     /// The transactions with a record that this one has replaced, directly or through others.

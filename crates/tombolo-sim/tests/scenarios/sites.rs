@@ -45,7 +45,7 @@ fn a_write_crosses_only_to_the_leader_which_passes_it_on() {
 
 #[test]
 fn a_follower_gets_the_difference_after_a_cut_from_its_leader() {
-    let (cut, heal) = (between("cut", ""), between("heal", ""));
+    let [cut, heal] = ["cut", "heal"].map(|command| between(command, ""));
     let story = format!(
         "{cut} wait 200
          send 0 SET k0 a
@@ -56,6 +56,26 @@ fn a_follower_gets_the_difference_after_a_cut_from_its_leader() {
          read 3 EXISTS k0 = 0
          wait 600
          read 3 GET k0 = a"
+    );
+    in_two_sites("zonal", &story);
+}
+
+#[test]
+fn a_follower_that_links_first_after_a_cut_gives_its_leader_time() {
+    let story = format!(
+        "hold 0 1 ops 100
+         hold 0 1 messages 100
+         hold 2 1 messages 100
+         send 0 SET k0 a
+         wait 30
+         {} wait 200
+         heal 0 3
+         link 0 3
+         wait 40
+         read 3 EXISTS k0 = 0
+         wait 600
+         read 3 GET k0 = a",
+        between("cut", "")
     );
     in_two_sites("zonal", &story);
 }
@@ -121,5 +141,45 @@ fn a_table_that_becomes_ordered_has_one_leader_at_once() {
          wait 300
          leads 0
          led",
+    );
+}
+
+#[test]
+fn an_increment_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
+    scenario(
+        3,
+        "database consistency=zonal
+         sites 3
+         start all
+         wait 60
+         link all
+         wait 300
+         send 0 INCRBY k0 1 ; PEXPIREAT k0 +50
+         deliver 0 1 ops 9
+         send 1 INCRBY k0 2
+         deliver 1 2 ops 9
+         read 2 GET k0 = 2
+         pass 60
+         read 2 EXISTS k0 = 0
+         whole",
+    );
+}
+
+#[test]
+fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
+    in_two_sites(
+        "zonal",
+        "send 0 SET k2 warm
+         rest
+         overflow 0 2
+         send 1 SET k0 a
+         deliver 1 0 ops 9
+         resume 0 2
+         send 0 COPY k0 k1
+         deliver 0 2 messages 9
+         deliver 0 2 ops 9
+         read 2 EXISTS k1 = 0
+         wait 100
+         read 2 EXISTS k0 k1 = 2",
     );
 }

@@ -305,9 +305,10 @@ impl NodeBuilder {
     }
 
     /// Says where the node stands: in a zone such as `eu`, or a zone of a site such as `eu/a`. The
-    /// first part is the site. Each site has its own leader of the [zonal](crate::Consistency::Zonal)
-    /// tables, and the voters of the strict tables are spread over sites and zones. Empty parts are
-    /// left out. Default: a zone of its own, in the site of all nodes that name none.
+    /// first part is the site. Each site has its own leader of the
+    /// [zonal](crate::Consistency::Zonal) tables, and the voters of the strict tables are spread
+    /// over sites and zones. Empty parts are left out. Default: a zone of its own, in the site of
+    /// all nodes that name none.
     #[must_use]
     pub fn zone(mut self, zone: &str) -> Self {
         self.zone = Some(zone.trim_matches('/').to_owned()).filter(|zone| !zone.is_empty());

@@ -64,7 +64,7 @@ impl Node {
         let own = sites.get(self.name())?;
         let near = sites.iter().filter(|(_, site)| *site == own).map(|(name, _)| name.clone());
         let near: Vec<String> = near.collect();
-        // After a restart, the members that are cut off have no known site.
+        // A node that has joined during a cut does not know the site of the absent members.
         let node = engine.driver().lock_for(None);
         let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let has_others = node.members().others().any(|known| is_far(&known.member.id.name));

@@ -39,15 +39,14 @@ async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     }
 }
 
-#[tokio::test]
-async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_node() {
-    let dir = tempfile::tempdir().unwrap();
+/// Returns two nodes, and a table that is catching up on the second for ever.
+async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, Node, RawTable) {
     let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
-    let source = named("a").start().await.unwrap();
-    source.raw_table_with("t", Declaration::default()).await.unwrap();
-    let kept = named("b").data_dir(dir.path());
+    let source = named("a").zone("eu").start().await.unwrap();
+    source.raw_table_with("t", declaration.clone()).await.unwrap();
+    let kept = named("b").zone("us").data_dir(dir);
     let node = kept.join([source.status().address]).start().await.unwrap();
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", declaration).await.unwrap();
     // The source stays linked and never sends the first write, so the table cannot catch up.
     let dot = Dot { origin: source.engine().me().incarnation(), seq: 2 };
     let mark = Mark::default();
@@ -58,6 +57,13 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
         node.engine().handle(Event::Gap { from: dot.origin, table: table.parts()[0].id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    (source, node, table)
+}
+
+#[tokio::test]
+async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_source, node, table) = catching_up(dir.path(), Declaration::default()).await;
     assert_eq!(node.catching_up(), ["t"]);
     assert_eq!(node.backup(None).await.unwrap_err(), BackupError::CatchingUp { table: "t".into() });
 
@@ -66,6 +72,16 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     keeper.save(node.engine()).await;
     assert!(!keeper.status().tables.contains_key("t"));
     node.leave().await;
+    assert!(keeper.status().tables.contains_key("t"));
+}
+
+#[tokio::test]
+async fn a_zonal_table_is_saved_while_it_lacks_writes_of_another_site() {
+    let dir = tempfile::tempdir().unwrap();
+    let zonal = Declaration { consistency: crate::Consistency::Zonal, ..Declaration::default() };
+    let (_source, node, _table) = catching_up(dir.path(), zonal).await;
+    let keeper = node.snapshots.as_ref().unwrap();
+    keeper.save(node.engine()).await;
     assert!(keeper.status().tables.contains_key("t"));
 }
 

@@ -64,15 +64,14 @@ pub(crate) fn of(
     let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
-    let mut table =
-        |view: &TableView| Some((view.fragment, table(engine, view, &names, &mut lags)?));
-    let tables = fragments::grouped(table_views.iter().filter_map(&mut table).collect());
+    let table = |it: &TableView| Some((it.fragment, table(engine, it, &names, &mut lags)?));
+    let tables = fragments::grouped(table_views.iter().filter_map(table).collect());
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
     let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
-    let remarks = wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
+    let line = line + &wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
     let Summary { available, unavailable, joined, peer_tables } =
         members::of(engine, &members, &tables);
     Status {
@@ -86,7 +85,7 @@ pub(crate) fn of(
         address: engine.admission().local().address.clone(),
         now: steady_moment(),
         verdict,
-        verdict_line: line + &remarks + verdict::of_strict(strict.as_ref()),
+        verdict_line: line + verdict::of_strict(strict.as_ref()),
         ready: missing.is_empty(),
         not_serving: missing.first().cloned().or(minority),
         missing,

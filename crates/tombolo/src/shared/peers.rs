@@ -70,7 +70,7 @@ impl SharedTable {
         if machine.table().is_attached(link.incarnation) {
             // The ops in between were dropped with the queue. The peer sees the gap, and asks for a
             // sync.
-            let seq = machine.table().last_written();
+            let seq = machine.table_mut().resume();
             link.send(&Message::Attach { table: self.id(), seq });
             if let Some(seq) = machine.table_mut().ack_for(link.incarnation) {
                 link.send(&Message::Ack { table: self.id(), seq });

@@ -89,6 +89,7 @@ impl Keeper {
                 Err(error) => return Err(error.at(&path)),
             }
         }
+        self.load_sites(engine);
         engine.upgrade().keep_level_in(self.dir.clone());
         useless
             .iter()

@@ -8,6 +8,7 @@ mod container;
 mod dropped;
 mod file;
 mod load;
+mod sites;
 
 pub use container::Damage;
 pub(crate) use container::{Content, Reader, Writer};
@@ -202,6 +203,7 @@ impl Keeper {
     ) -> io::Result<()> {
         let _saving = task::block_on(self.saving.read());
         let mut failed = None;
+        self.save_sites(engine);
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
         let is_due =
             |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict());
@@ -266,7 +268,7 @@ fn save_table(
     loop {
         // The table was dropped after it was listed.
         let Some((declare, members)) = declared(engine, table) else { return Ok(None) };
-        let Message::Declare { name, epochs, .. } = &declare else { return Ok(None) };
+        let Message::Declare { name, declaration, epochs } = &declare else { return Ok(None) };
         let epoch = epochs.current();
         let gone = members.iter().filter(|member| member.is_forgotten());
         let forgotten = gone.fold(0, |all, member| all ^ member.id.incarnation().0);
@@ -287,9 +289,11 @@ fn save_table(
                 forgotten,
             };
             // A table that is catching up keeps its last whole snapshot, unless the node has
-            // stopped with writes that it may be alone to have.
+            // stopped with writes that it may be alone to have. A zonal one may be catching up for
+            // as long as another site is away.
             let saved = before.map_or(0, |before| before.seen.reach(table.me()));
             let must = catching_up == CatchingUp::Save
+                || declaration.is_zonal()
                 || engine.life().has_ended() && machine.last_written() > saved;
             let is_due = before != Some(&state) && (machine.is_whole() || must);
             let room = LEAST_ROOM + 2 * machine.store().bytes();

@@ -365,7 +365,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "1: a peer that has not joined counts as the source of a held table",
         seeds: 0,
-        file: "node/replication.rs",
+        file: "node/replication/first.rs",
         right: "self[id].peers().any(|peer| cx.feeds(peer))",
         wrong: "self[id].has_peers()",
     },

@@ -63,7 +63,8 @@ impl Replicated {
             let is_cut =
                 cx.members.find(leader).is_none_or(|it| !it.member.linked_to.contains(&peer));
             let behind = cx.catalog.with(id, |table| table.behind(peer, now));
-            if !is_cut || behind < cx.settings.ask_timeout {
+            let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
+            if !is_cut || behind.min(linked) < cx.settings.ask_timeout {
                 return false;
             }
         }

@@ -56,6 +56,8 @@ pub(crate) struct Membership {
     is_unsure: AtomicBool,
     /// The profiles of this node and of the members that it has been linked with, by name.
     profiles: Mutex<BTreeMap<String, Profile>>,
+    /// The sites of those, and of the members that an earlier process has been linked with.
+    sites: Mutex<BTreeMap<String, String>>,
     /// True if this node had no majority when the program last asked.
     was_cut_off: AtomicBool,
     /// The time at which the program last asked how old the data is.
@@ -83,6 +85,7 @@ impl Membership {
             past,
             is_unsure: AtomicBool::new(past != Past::None),
             profiles: Mutex::new([(local.id.name.clone(), local.profile.clone())].into()),
+            sites: Mutex::new([(local.id.name.clone(), local.profile.site().to_owned())].into()),
             was_cut_off: AtomicBool::new(false),
             freshness_read: AtomicU64::new(0),
         };
@@ -103,6 +106,10 @@ impl Membership {
     }
 
     pub(in crate::engine) fn set_profile(&self, name: &str, profile: Option<Profile>) {
+        match &profile {
+            Some(profile) => self.sites.lock().insert(name.to_owned(), profile.site().to_owned()),
+            None => self.sites.lock().remove(name),
+        };
         let mut profiles = self.profiles.lock();
         profiles.remove(name);
         profiles.extend(profile.map(|profile| (name.to_owned(), profile)));
@@ -110,8 +117,13 @@ impl Membership {
 
     /// Returns the sites of this node and of the members that it has been linked with, by name.
     pub(crate) fn sites(&self) -> BTreeMap<String, String> {
-        let profiles = self.profiles.lock();
-        profiles.iter().map(|(name, it)| (name.clone(), it.site().to_owned())).collect()
+        self.sites.lock().clone()
+    }
+
+    /// Takes the sites that an earlier process has known, unless this one knows better.
+    pub(crate) fn restore_sites<'s>(&self, saved: impl Iterator<Item = (&'s str, &'s str)>) {
+        let mut sites = self.sites.lock();
+        saved.for_each(|(name, site)| _ = sites.entry(name.to_owned()).or_insert(site.to_owned()));
     }
 
     #[cfg(feature = "strict")]
