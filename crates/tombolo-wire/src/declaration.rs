@@ -160,7 +160,7 @@ mod tests {
             Merge::Auto => 1,
             Merge::Hold => 2,
         });
-        check(CONSISTENCIES, 3, |consistency| match consistency {
+        check(CONSISTENCIES, 4, |consistency| match consistency {
             Consistency::Eventual => 0,
             Consistency::Ordered => 1,
             Consistency::Strict => 2,

@@ -69,7 +69,8 @@ fn with_changes(mut text: String, changes: &[Change]) -> Result<String> {
 fn body_around(text: &str, place: &Range<usize>) -> Option<Range<usize>> {
     text[..place.start].match_indices("fn ").find_map(|(at, _)| {
         let before = text[..at].rsplit('\n').next()?;
-        let is_modifier = |word: &str| word.starts_with("pub") || word == "async";
+        let is_modifier =
+            |word: &str| ["pub", "crate::", "async"].iter().any(|it| word.starts_with(it));
         let indent = &before[..before.len() - before.trim_start().len()];
         let start = at + text[at..].find("{\n")? + 1;
         let end = start + text[start..].find(&format!("\n{indent}}}"))? + 1;

@@ -130,8 +130,7 @@ fn a_node_that_starts_alone_still_knows_the_members_of_its_site() {
         fleet.isolate(name);
         fleet.stop(name);
         fleet.start(node);
-        sleep(Duration::from_secs(60));
-        until("it has its tables", || fleet[name].node.status().ready);
+        until("it has its table", || fleet.tables(name).contains(&"sessions".to_owned()));
         assert_eq!(fleet[name].node.lacks_majority().is_none(), serves, "{name}");
         fleet.heal();
     }

@@ -167,9 +167,16 @@ fn an_increment_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
 
 #[test]
 fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
-    in_two_sites(
-        "zonal",
-        "send 0 SET k2 warm
+    scenario(
+        4,
+        "database consistency=zonal
+         sites 2
+         one-step 100000
+         start all
+         wait 60
+         link all
+         wait 300
+         send 0 SET k2 warm
          rest
          overflow 0 2
          send 1 SET k0 a
@@ -180,6 +187,7 @@ fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
          deliver 0 2 ops 9
          read 2 EXISTS k1 = 0
          wait 100
-         read 2 EXISTS k0 k1 = 2",
+         read 2 EXISTS k0 k1 = 2
+         whole",
     );
 }
