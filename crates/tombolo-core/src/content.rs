@@ -10,6 +10,7 @@ use crate::declaration::{Declaration, Epochs};
 use crate::entry::{Change, EntryRef, Mark};
 use crate::executed::Executed;
 use crate::feed::Feed;
+use crate::foreign::Foreign;
 use crate::id::Incarnation;
 use crate::message::{OpRef, SyncEnd};
 use crate::renewals::{Overtaken, Renewals};
@@ -28,6 +29,8 @@ pub struct Content<S> {
     feed: Feed,
     renewals: Renewals,
     executed: Executed,
+    /// `None` unless this node leads an ordered table.
+    foreign: Option<Foreign>,
     kept: Kept,
 }
 
@@ -49,7 +52,7 @@ impl<S: Store> Content<S> {
     pub fn new(replica: Replica<S>, conflicts: Conflicts, feed: Feed) -> Content<S> {
         let renewals = Renewals::default();
         let executed = Executed::default();
-        Content { replica, conflicts, feed, renewals, executed, kept: Kept::Nothing }
+        Content { replica, conflicts, feed, renewals, executed, foreign: None, kept: Kept::Nothing }
     }
 
     /// Read access to the replica.
@@ -101,6 +104,30 @@ impl<S: Store> Content<S> {
     /// Mutable access to the executed atomic operations.
     pub fn executed_mut(&mut self) -> &mut Executed {
         &mut self.executed
+    }
+
+    /// The keys that other nodes have added to, if they are noted.
+    pub fn foreign(&self) -> Option<&Foreign> {
+        self.foreign.as_ref()
+    }
+
+    /// Begins to note those keys, or ends that.
+    pub fn set_notes_foreign(&mut self, notes: bool) {
+        let begin = || {
+            let mut before = self.replica.origins().seen_vector();
+            before.join(&self.replica.ahead());
+            Foreign::after(before)
+        };
+        self.foreign = notes.then(|| self.foreign.take().unwrap_or_else(begin));
+    }
+
+    #[inline]
+    fn note_foreign(&mut self, key: &[u8], entry: &EntryRef<'_>) {
+        if let (Some(foreign), Some(value)) = (&mut self.foreign, entry.value)
+            && let Some(key) = self.replica.store().gaining(key, value)
+        {
+            foreign.note(key, entry.dot);
+        }
     }
 
     /// Starts recording changes for watchers. Returns the number of the latest change.
@@ -229,6 +256,7 @@ impl<S: Store> Content<S> {
                 .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
         }
         self.tell_expiry_of(op.key, op.entry.stamp.millis());
+        self.note_foreign(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
         self.follow_event(op.key, &op.entry);
@@ -240,6 +268,7 @@ impl<S: Store> Content<S> {
         if !dots.is_empty() && self.replica.clear_markers().contains(key) {
             while self.free_next() {}
         }
+        new.inspect(|entry| self.note_foreign(key, entry));
         self.replica.merge(key, dots, new, false);
         match &new {
             Some(event) => self.follow_event(key, event),

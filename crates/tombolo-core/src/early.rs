@@ -20,6 +20,8 @@ use core::mem;
 pub struct Early {
     frames: Vec<Frame>,
     bytes: usize,
+    /// The peers that have sent the frames.
+    senders: BTreeSet<Incarnation>,
     /// The peers whose ops have stopped waiting, and were not acknowledged since.
     unacknowledged: BTreeSet<Incarnation>,
 }
@@ -66,6 +68,12 @@ impl Early {
         self.frames.iter().flat_map(|it| it.ops.iter().map(|op| (it.from, op.entry.dot)))
     }
 
+    /// Returns true if ops wait that `peer` has sent.
+    #[inline]
+    pub fn has_from(&self, peer: Incarnation) -> bool {
+        self.senders.contains(&peer)
+    }
+
     /// Makes the `ops` of one frame wait. Returns false, and keeps none of them, if all waiting ops
     /// would take more than `room` bytes.
     pub fn keep(&mut self, from: Incarnation, ops: &[OpRef<'_>], room: usize) -> bool {
@@ -74,6 +82,7 @@ impl Early {
             return false;
         }
         self.bytes += bytes;
+        self.senders.insert(from);
         let ops = ops.iter().map(Op::of).collect();
         self.frames.push(Frame { from, ops, bytes, since: None, has_repeated: false });
         true
@@ -86,19 +95,23 @@ impl Early {
     }
 
     /// Raises `seen` by the ops that would be in turn, one after the other. Returns the positions
-    /// of their frames, in that order.
+    /// of their frames, in that order. The frames of one link keep theirs.
     pub fn follow(&self, seen: &mut VersionVector) -> Vec<usize> {
         let mut order = Vec::new();
         let mut left: Vec<usize> = (0..self.frames.len()).collect();
         loop {
             let before = left.len();
+            let mut stuck = BTreeSet::new();
             left.retain(|at| {
-                let ops = &self.frames[*at].ops;
-                let goes = is_in_turn(&ops[0].as_ref(), |origin| seen.reach(origin));
+                let Frame { from, ops, .. } = &self.frames[*at];
+                let goes = !stuck.contains(from)
+                    && is_in_turn(&ops[0].as_ref(), |origin| seen.reach(origin));
                 if goes {
                     let last = ops[ops.len() - 1].entry.dot;
                     seen.raise(last.origin, last.seq);
                     order.push(*at);
+                } else {
+                    stuck.insert(*from);
                 }
                 !goes
             });
@@ -125,6 +138,7 @@ impl Early {
         let mut frames: Vec<Option<Frame>> = self.frames.drain(..).map(Some).collect();
         let taken: Vec<Frame> = positions.into_iter().filter_map(|at| frames[at].take()).collect();
         self.frames = frames.into_iter().flatten().collect();
+        self.senders = self.frames.iter().map(|frame| frame.from).collect();
         self.bytes -= taken.iter().map(|frame| frame.bytes).sum::<usize>();
         self.unacknowledged.extend(taken.iter().map(|frame| frame.from));
         taken
@@ -145,6 +159,7 @@ impl Early {
     /// Drops the ops that `peer` has sent.
     pub fn forget(&mut self, peer: Incarnation) {
         self.frames.retain(|frame| frame.from != peer);
+        self.senders.remove(&peer);
         self.bytes = self.frames.iter().map(|frame| frame.bytes).sum();
     }
 }

@@ -29,6 +29,7 @@ mod error;
 mod executed;
 mod expiries;
 mod feed;
+mod foreign;
 mod fragment;
 pub mod glob;
 mod id;

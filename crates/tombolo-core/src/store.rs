@@ -136,6 +136,12 @@ pub trait Store {
         false
     }
 
+    /// The key of clients that gains something when the record `key` gets `value`. `None` if no
+    /// client that watches a key would count that as a write.
+    fn gaining<'k>(&self, key: &'k [u8], _value: &[u8]) -> Option<&'k [u8]> {
+        Some(key)
+    }
+
     /// The key of the record that may hide the member with this key. `None` if it is no member.
     fn lifetime_of(&self, _key: &[u8]) -> Option<Box<[u8]>> {
         None

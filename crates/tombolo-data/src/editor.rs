@@ -354,15 +354,7 @@ impl Transaction<'_> {
         if let Some((name, sum)) = &increment.own {
             return self.put_part(PartKey { name, ..number }, sum, expires);
         }
-        let Start { writer, members, rules, now, .. } = self.start;
-        // A third site may get this sum before the expiry that another has set. Its limiter would
-        // neither begin at 1 and set an expiry, nor stop at the deadline.
-        if rules.is_zonal
-            && let Some(lifetime) = self.collection(number.key).and_then(|it| it.lifetime())
-            && lifetime.expires().is_some_and(|deadline| now < deadline)
-        {
-            self.put_part(PartKey::lifetime(number.key), &lifetime.to_bytes(), None)?;
-        }
+        let Start { writer, members, .. } = self.start;
         let version = self.unique_above(0);
         let name = Sum::name(number.name, position, writer, version);
         let sum = Sum::default().increased(increment.by, version, members);

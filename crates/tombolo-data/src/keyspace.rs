@@ -2,11 +2,11 @@
 
 use crate::eviction::{Evictor, Victim};
 use crate::folding::Folder;
-use crate::recent::{Foreign, Recent};
+use crate::recent::Recent;
 use crate::rules::Rules;
 use crate::upkeep::Cleaner;
 use crate::writes::Writes;
-use tombolo_core::{Millis, OpRef, Store, Table, TableId};
+use tombolo_core::{Millis, TableId};
 
 /// The state that the rules of the data types keep for one table on one node. It lives under the
 /// table's lock, and none of it is replicated.
@@ -25,7 +25,6 @@ pub struct Keyspace {
     /// The memory of the last transaction's writes, for the next one.
     pub(crate) spare: Option<Box<Writes>>,
     pub(crate) recent: Recent,
-    pub(crate) foreign: Foreign,
     pub(crate) evictor: Evictor,
     pub(crate) evicted: u64,
     pub(crate) folder: Folder,
@@ -67,7 +66,6 @@ impl Keyspace {
             transactions: 0,
             spare: None,
             recent: Recent::default(),
-            foreign: Foreign::default(),
             evictor: Evictor::default(),
             evicted: 0,
             folder: Folder::default(),
@@ -92,15 +90,6 @@ impl Keyspace {
         self.rules = rules;
         // The candidates were chosen by the old policy.
         self.evictor = Evictor::default();
-    }
-
-    /// Notes that `table` has taken in an op of another node in its turn. A leader must know its
-    /// key, or it would refuse all requests that watch a key.
-    #[inline]
-    pub fn note_op<S: Store>(&mut self, table: &Table<S>, op: &OpRef<'_>) {
-        if table.leads() && self.rules.is_ordered {
-            self.foreign.note(op);
-        }
     }
 
     /// Returns the keys of other tables that must make room for the writes since the last call.

@@ -55,10 +55,10 @@ impl<S: Store> Writer<'_, '_, S> {
         let Some(checked) = condition.checked(me).filter(|_| self.keyspace.rules.is_ordered) else {
             return false;
         };
-        let is_spared = |(origin, seq)| {
+        let keys: Vec<&[u8]> = condition.keys().collect();
+        let is_spared = |(origin, _)| {
             let checked = condition.checked(origin).unwrap_or(0);
-            origin == me
-                || self.keyspace.foreign.spares(condition.keys(), Dot { origin, seq }, checked)
+            origin == me || self.table.is_spared_by(origin, checked, &keys)
         };
         !self.table.seen().iter().all(is_spared)
             || !self.keyspace.recent.spares(condition.keys(), checked)

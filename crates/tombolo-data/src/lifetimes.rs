@@ -7,16 +7,18 @@ use crate::writes::{Kind, Writes};
 use std::collections::BTreeSet;
 use tombolo_core::{Change, Millis, Original, Stamp, Store, Table};
 
-/// Writes the lifetime again of each collection that gains a member, if an absent member of the
-/// cluster may have that lifetime. The other island may empty the collection and delete the
-/// lifetime. The new member would never expire then.
+/// Writes the lifetime again of each collection that gains a member, if that member could otherwise
+/// be somewhere without it, and never expire:
+///
+/// - An absent node may have the lifetime. Its island may empty the collection, and delete that.
+/// - The lifetime is on its way from another site. The member may reach a third site before it.
 pub(crate) fn repeat<S: Store>(
     writes: &mut Writes,
     table: &Table<S>,
     records: &dyn Records,
     now: Millis,
 ) {
-    if !table.lacks_members() {
+    if !table.lacks_members() && !table.has_far_peers() {
         return;
     }
     let changes = writes.iter().map(|(record, write)| (record, write.change(record, None)));
@@ -34,7 +36,9 @@ pub(crate) fn repeat<S: Store>(
         };
         // Of concurrent lifetimes the greatest counts. The newest may only repeat an old one.
         let counts = records.collection(key, now).and_then(|found| found.lifetime());
-        let is_due = counts != newest || table.absent_may_have(dot);
+        let is_crossing =
+            table.has_far_peers() && dot.origin != table.me() && dot.seq > table.stable(dot.origin);
+        let is_due = counts != newest || table.absent_may_have(dot) || is_crossing;
         let due = counts.filter(|lifetime| is_due && lifetime.expires().is_some());
         repeated.extend(due.map(|lifetime| (record, lifetime)));
     }

@@ -1,15 +1,13 @@
 //! The keys under which something was put recently. A leader checks watched keys against them.
 
-use crate::subject::Subject;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tombolo_core::{Dot, Incarnation, OpRef};
+use std::collections::{BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Number of arrivals that are remembered, in 256 KiB. They must cover the time that a request
 /// takes from its asker to its execution.
 const KEPT: usize = 16_384;
 
-/// The latest [arrivals](crate::Subject::arrival) among the writes of one origin.
+/// The latest [arrivals](crate::Subject::arrival) among the writes of this node.
 #[derive(Default)]
 pub(crate) struct Recent {
     /// Sequence number and hash of the key, the oldest first.
@@ -45,44 +43,5 @@ impl Recent {
         let hashes: BTreeSet<u64> = keys.map(xxh3_64).collect();
         let mut later = self.arrivals.iter().rev().take_while(|(at, _)| *at > seq);
         seq >= self.forgotten && !later.any(|(_, hash)| hashes.contains(hash))
-    }
-}
-
-/// The latest arrivals among the ops of other nodes that a leader has taken in, such as those of
-/// other sites. Each origin has the sequence number of its last op.
-#[derive(Default)]
-pub(crate) struct Foreign(BTreeMap<Incarnation, (Recent, u64)>);
-
-impl Foreign {
-    /// Number of origins that are remembered.
-    const MOST: usize = 16;
-
-    pub(crate) fn note(&mut self, op: &OpRef<'_>) {
-        let Dot { origin, seq } = op.entry.dot;
-        if self.0.len() >= Foreign::MOST && !self.0.contains_key(&origin) {
-            self.0.clear();
-        }
-        let (recent, last) = self.0.entry(origin).or_default();
-        if seq <= *last {
-            return;
-        }
-        if seq > *last + 1 {
-            recent.forget(seq - 1);
-        }
-        *last = seq;
-        let key = op.entry.value.and_then(|value| Subject::arrival(op.key, value));
-        key.into_iter().for_each(|key| recent.note(key, seq));
-    }
-
-    /// Returns true if it is certain that none of `keys` had an arrival after the write `checked`
-    /// of an origin, and up to its write `seen`.
-    pub(crate) fn spares<'k>(
-        &self,
-        keys: impl Iterator<Item = &'k [u8]>,
-        seen: Dot,
-        checked: u64,
-    ) -> bool {
-        let known = self.0.get(&seen.origin).filter(|(_, last)| *last >= seen.seq);
-        seen.seq <= checked || known.is_some_and(|(recent, _)| recent.spares(keys, checked))
     }
 }

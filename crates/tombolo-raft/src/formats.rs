@@ -38,7 +38,7 @@ pub(crate) struct Span {
     /// The entry that the follower must have.
     previous: Option<LogId>,
     /// The last one that it has afterwards.
-    last: Option<LogId>,
+    pub(crate) last: Option<LogId>,
 }
 
 impl Span {

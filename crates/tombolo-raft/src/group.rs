@@ -6,6 +6,7 @@ use crate::network::{Call, Message, Network};
 use crate::replica::Replica;
 use crate::types::{Command, Seat};
 use crate::versions;
+use futures_util::FutureExt;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 use tombolo_platform::task;
 use tombolo_status::StrictStatus;
@@ -134,10 +136,14 @@ impl Group {
                 let replica = self.replica().filter(|it| it.seat == seat && !it.log.hangs());
                 let network = Arc::clone(&self.network);
                 let from = from.to_owned();
-                task::spawn(async move {
+                let mut serving = Box::pin(async move {
                     let result = async { replica?.serve(call).await }.await;
                     network.send(&from, &Message::Return(number, result));
                 });
+                // Tasks begin in any order. The first poll queues an append behind the one before.
+                if unconstrained(&mut serving).now_or_never().is_none() {
+                    task::spawn(serving);
+                }
             }
         }
         true

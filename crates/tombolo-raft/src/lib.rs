@@ -14,6 +14,7 @@ mod log;
 mod machine;
 mod manager;
 mod network;
+mod pipeline;
 mod replica;
 mod rules;
 mod runtime;

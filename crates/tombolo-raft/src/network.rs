@@ -1,12 +1,15 @@
 //! The messages between the nodes of a group, and the calls of `openraft` over them.
 
 use crate::directory::blocking;
-use crate::formats::{Appended, Candidacy, Span};
+use crate::formats::{Appended, Candidacy};
 use crate::host::Host;
+use crate::pipeline;
 use crate::rules::Standing;
 use crate::snapshot::Snapshot;
 use crate::types::{LogId, Seat, Types, Vote};
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, v2::RaftNetworkV2};
 use openraft::raft::{
@@ -18,6 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use tokio::sync::oneshot;
@@ -68,6 +72,8 @@ pub(crate) struct Condition {
     pub(crate) dismissed: BTreeSet<String>,
     /// The index of the last applied entry, if the node leads.
     pub(crate) applied: u64,
+    /// True if the node has a zone. One of level 15 has none, and may reorder appends.
+    pub(crate) has_zone: bool,
 }
 
 impl Message {
@@ -142,13 +148,9 @@ impl Network {
         }
     }
 
+    /// Sends a message on the urgent lane.
     pub(crate) fn send(&self, to: &str, message: &Message) {
-        let is_bulk = match message {
-            Message::Call(_, _, Call::Append(append)) => !append.entries.is_empty(),
-            Message::Call(_, _, Call::Piece(..)) => true,
-            _ => false,
-        };
-        self.host.send(to, !is_bulk, &message.encode());
+        self.host.send(to, true, &message.encode());
     }
 
     /// Notes the hello that has come over a link.
@@ -178,22 +180,32 @@ impl Network {
         });
     }
 
-    async fn call(&self, seat: Seat, call: Call) -> Option<Return> {
-        if self.is_muted.load(Relaxed) {
-            return None;
-        }
-        let number = self.calls.fetch_add(1, Relaxed);
+    /// Returns true if the node with this seat has said that it has a zone.
+    pub(crate) fn is_in_zone(&self, seat: Seat) -> bool {
+        let peers = self.peers.lock();
+        let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
+        hellos.any(|hello| hello.standing.seat == seat && hello.condition.has_zone)
+    }
+
+    /// Sends a call at once. The receiver of its result fails if the seat cannot be reached.
+    pub(crate) fn call(
+        &self,
+        seat: Seat,
+        is_urgent: bool,
+        call: Call,
+    ) -> oneshot::Receiver<Option<Return>> {
         let (caller, result) = oneshot::channel();
-        let name = {
-            let mut peers = self.peers.lock();
-            let has_seat =
-                |peer: &Peer| peer.hello.as_ref().is_some_and(|it| it.standing.seat == seat);
-            let (name, peer) = peers.iter_mut().find(|(_, peer)| has_seat(peer))?;
+        let mut peers = self.peers.lock();
+        let has_seat = |peer: &Peer| peer.hello.as_ref().is_some_and(|it| it.standing.seat == seat);
+        let found = peers.iter_mut().find(|(_, peer)| has_seat(peer));
+        if let Some((name, peer)) = found.filter(|_| !self.is_muted.load(Relaxed)) {
+            let number = self.calls.fetch_add(1, Relaxed);
             peer.callers.insert(number, caller);
-            name.clone()
-        };
-        self.send(&name, &Message::Call(number, seat, call));
-        result.await.ok()?
+            let name = name.clone();
+            drop(peers);
+            self.host.send(&name, is_urgent, &Message::Call(number, seat, call).encode());
+        }
+        result
     }
 }
 
@@ -217,9 +229,9 @@ impl RaftNetworkFactory<Types> for Clients {
     }
 }
 
-type Called<T> = Result<T, RPCError<Types>>;
+pub(crate) type Called<T> = Result<T, RPCError<Types>>;
 
-fn unreachable<T, E: From<Unreachable<Types>>>() -> Result<T, E> {
+pub(crate) fn unreachable<T, E: From<Unreachable<Types>>>() -> Result<T, E> {
     Err(Unreachable::new(&io::Error::from(io::ErrorKind::NotConnected)).into())
 }
 
@@ -231,10 +243,20 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Called<AppendResult<Types>> {
-        let asked = Span::of(&request);
-        let result = self.0.call(self.1, Call::Append(request)).await;
-        let Some(Return::Append(appended)) = result else { return unreachable() };
-        appended.result(asked).map_or_else(unreachable, Ok)
+        let results = pipeline::append(&self.0, self.1, stream::iter([request]));
+        pin!(results).next().await.expect("a request has a result")
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, Called<BoxStream<'s, Called<AppendResult<Types>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        let results: BoxStream<'s, _> = Box::pin(pipeline::append(&self.0, self.1, requests));
+        Box::pin(std::future::ready(Ok(results)))
     }
 
     async fn vote(
@@ -281,10 +303,15 @@ impl RaftNetworkV2<Types> for Client {
 }
 
 impl Client {
+    async fn call(&self, call: Call) -> Option<Return> {
+        let is_urgent = !matches!(call, Call::Piece(..));
+        self.0.call(self.1, is_urgent, call).await.ok()?
+    }
+
     /// Makes a call that `openraft` repeats without waiting for its end. Such calls must not pile
     /// up before a node whose disk hangs.
     async fn call_within(&self, option: &RPCOption, call: Call) -> Option<Return> {
-        timeout(option.hard_ttl(), self.0.call(self.1, call)).await.ok()?
+        timeout(option.hard_ttl(), self.call(call)).await.ok()?
     }
 
     async fn send_snapshot(&self, vote: Vote, mut snapshot: Snapshot) -> Option<Return> {
@@ -294,9 +321,9 @@ impl Client {
             let read = blocking(move || Ok((snapshot.piece(offset, PIECE)?, snapshot)));
             let (piece, rest) = read.await.ok()?;
             if piece.is_empty() {
-                return self.0.call(self.1, Call::Install(number, vote)).await;
+                return self.call(Call::Install(number, vote)).await;
             }
-            self.0.call(self.1, Call::Piece(number, offset, piece.into())).await?;
+            self.call(Call::Piece(number, offset, piece.into())).await?;
             snapshot = rest;
             offset += PIECE;
         }

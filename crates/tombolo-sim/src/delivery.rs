@@ -172,9 +172,6 @@ impl World {
                 [op] => writer.table.take_in(from, op),
                 ops => writer.table.take_in_batch(from, ops),
             };
-            if arrival == Arrival::InOrder {
-                ops.iter().for_each(|op| writer.keyspace.note_op(writer.table, op));
-            }
             (attached, arrival, writer.table.relays(origin, from, arrival).to_vec())
         });
         let Some(((attached, arrival, children), _)) = taken else { return };

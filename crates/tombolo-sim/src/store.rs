@@ -108,6 +108,10 @@ impl Store for SimStore {
         self.shipped.may_hide_others(key)
     }
 
+    fn gaining<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
+        self.shipped.gaining(key, value)
+    }
+
     fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {
         self.shipped.lifetime_of(key)
     }

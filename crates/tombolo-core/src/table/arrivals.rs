@@ -53,7 +53,8 @@ impl<S: Store> Table<S> {
         if self.paused {
             return Some(Arrival::Paused);
         }
-        if is_in_turn(ops.first()?, |origin| self.seen_of(origin)) {
+        // The ops that a leader passes on are ordered with its own by nothing but the link.
+        if is_in_turn(ops.first()?, |origin| self.seen_of(origin)) && !self.early.has_from(from) {
             return None;
         }
         self.take_in_early(from, ops);

@@ -23,7 +23,17 @@ impl<S: Store> Table<S> {
     /// Sets this node's part in the leadership. The node machine calls this.
     pub fn set_duty(&mut self, duty: Duty) {
         self.content.replica_mut().set_leads(duty.serves);
+        self.content.set_notes_foreign(self.is_ordered && duty.serves);
         self.duty = duty;
+    }
+
+    /// Returns true if it is certain that none of `keys` has gained anything here by the writes of
+    /// `origin`, another node, after the one with the number `checked`.
+    pub fn is_spared_by(&self, origin: Incarnation, checked: u64, keys: &[&[u8]]) -> bool {
+        // A sync that has broken off leaves writes beyond `seen`, which no asker can have checked.
+        let seen = self.seen_of(origin);
+        seen <= checked
+            || self.content.foreign().is_some_and(|it| it.spares(keys, origin, checked, seen))
     }
 
     /// The peers to which an op of `origin` must be passed on after its `arrival` from `from`. Do

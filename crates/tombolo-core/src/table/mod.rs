@@ -18,7 +18,7 @@ pub use snapshot::Replayed;
 use crate::budgets::Overruns;
 use crate::conflict::Conflicts;
 use crate::content::Content;
-use crate::declaration::{Declaration, Epochs};
+use crate::declaration::{Consistency, Declaration, Epochs};
 use crate::early::Early;
 use crate::entry::Change;
 use crate::feed::Feed;
@@ -91,6 +91,7 @@ pub struct Table<S> {
     overruns: Overruns,
     limits: Limits,
     is_strict: bool,
+    is_ordered: bool,
     is_open: bool,
     paused: bool,
 }
@@ -121,6 +122,7 @@ impl<S: Store> Table<S> {
             // The time of a log is the same on all nodes.
             limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },
             is_strict,
+            is_ordered: declaration.consistency != Consistency::Eventual,
             is_open: false,
             paused: false,
         }
@@ -129,6 +131,8 @@ impl<S: Store> Table<S> {
     /// Applies an altered declaration: events written from now on belong to the new epoch.
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.content.adopt(declaration, epochs);
+        self.is_ordered = declaration.consistency != Consistency::Eventual;
+        self.content.set_notes_foreign(self.is_ordered && self.duty.serves);
         if !self.paused {
             // Recheck the siblings: they may date from a concurrent alteration on another island,
             // which lost.

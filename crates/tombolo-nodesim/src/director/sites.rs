@@ -5,7 +5,7 @@ use super::faults::{end, split};
 use super::health::serves;
 use super::lifecycle::swap_disk;
 use super::{Director, seconds};
-use crate::client::{self, number};
+use crate::client::{self, Client, number};
 use crate::cluster::{Node, tell_of};
 use crate::story::{fail, see, tell};
 use crate::verdict::{Action, Promise, Sight};
@@ -46,6 +46,7 @@ pub(super) async fn direct(director: Director) {
     run.set_distances();
     run.create_databases().await;
     run.check_strict_at_rest().await;
+    run.check_locks_together().await;
     let mut clients: Vec<_> =
         (0..cluster.plan.clients).map(|_| spawn_local(work::client(cluster))).collect();
     clients.extend(sites.map(|site| spawn_local(site.work(cluster, round_trips[0]))));
@@ -157,6 +158,29 @@ impl Run {
         }
         if leaders.len() > 1 {
             fail(Promise::FarLocks, format!("without a fault, the leaders are {leaders:?}"));
+        }
+    }
+
+    /// Checks that a write which meets others waits for one more round with a majority at most.
+    async fn check_locks_together(&self) {
+        let [_, majority, longest] = self.round_trips;
+        let limit = longest + 2 * majority + 3 * (2 * JITTER + 4 * self.director.cluster.plan.tick);
+        let mut clients = Vec::new();
+        for node in self.director.cluster.members() {
+            clients.extend(self.director.client_of(node, 1).await);
+        }
+        let lock = |mut client: Client| async move {
+            for number in 0..5 {
+                let (name, began) = (client.node.name(), now());
+                let taken = client.ask(&format!("SET lock:{name}:{number} me NX")).await;
+                if taken.is_err() || now() - began > limit {
+                    let text = format!("{name} answers {taken:?} after {:?}", now() - began);
+                    fail(Promise::FarLocks, text);
+                }
+            }
+        };
+        for locking in clients.into_iter().map(lock).map(spawn_local).collect::<Vec<_>>() {
+            locking.await.expect("a panic ends the run");
         }
     }
 

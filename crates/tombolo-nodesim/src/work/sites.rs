@@ -14,8 +14,12 @@ use tombolo_world::now;
 /// The number of the database.
 pub const DATABASE: u8 = 3;
 
-const LIMITER: &str = "local n = redis.call('INCR', KEYS[1]) \
-    if n == 1 then redis.call('PEXPIRE', KEYS[1], 400) end return n";
+/// Limiters that count requests, and visitors. Only the first of a window sets the expiry.
+const LIMITERS: [&str; 2] = [
+    "if redis.call('INCR', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
+    "redis.call('SADD', KEYS[1], ARGV[1]) \
+     if redis.call('SCARD', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
+];
 
 /// The promises that hold for a site, the weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -90,8 +94,10 @@ impl Site {
                 1 => self.watch(&mut writer).await?,
                 2 => self.write_and_read(&mut writer, &mut reader).await?,
                 _ => {
-                    let key = format!("window:{}", chance::within(0..3));
-                    writer.last_of(Batch::of(["EVAL", LIMITER, "1", &key])).await.map(|_| None)?
+                    let window = chance::within(0..4) as usize;
+                    let [key, visitor] = [format!("window:{window}"), chance::any().to_string()];
+                    let limit = Batch::of(["EVAL", LIMITERS[window % 2], "1", &key, &visitor]);
+                    writer.last_of(limit).await.map(|_| None)?
                 }
             };
             let weather = self.weather_since(began);
@@ -129,7 +135,7 @@ impl Site {
         batch.push(["INCR", &key]);
         batch.push(["EXEC"]);
         let is_aborted = client.last_of(batch).await?.elements().is_empty();
-        Ok(is_aborted.then(|| (Weather::Calm, "aborts EXEC for another key".to_owned())))
+        Ok(is_aborted.then(|| (Weather::Stormy, "aborts EXEC for another key".to_owned())))
     }
 
     async fn write_and_read(&self, writer: &mut Client, reader: &mut Client) -> Outcome<Complaint> {

@@ -141,6 +141,7 @@ impl Manager {
             wants_successor: hangs || self.group.is_leaving.load(Relaxed),
             dismissed: self.group.dismissed.lock().keys().cloned().collect(),
             applied: 0,
+            has_zone: self.group.network.has_zone,
         }
     }
 

@@ -442,7 +442,10 @@ impl World {
         let time = shown.time.min(before.shown.time);
         let (is_written, is_changed) = history.written_since(key, knew, time);
         let must_abort = differs || is_one_redis && is_changed;
-        let may_abort = !is_one_redis || is_written || history.may_expire(key, self.clients.latest);
+        // A write of another site need not have arrived.
+        let has_leader =
+            self.config.calm && self.config.tables[0].consistency != Consistency::Eventual;
+        let may_abort = !has_leader || is_written || history.may_expire(key, self.clients.latest);
         if if has_run { !must_abort } else { may_abort } {
             return Ok(());
         }

@@ -76,8 +76,8 @@ pub(super) fn is_gone(world: &World, view: &View<'_>, op: &Op) -> bool {
 
 /// Returns the writes of leaders that `op` follows, and that `seen` does not cover.
 ///
-/// An op of a zonal table does not name the ops of other sites. They precede it on the links of its
-/// own site, which a fault may make it bypass.
+/// An op of a zonal table does not name the ops of other sites. They precede it only on the links
+/// of its own site. After a fault, a sync may bring it back from another site without them.
 fn followed<'a>(
     world: &'a World,
     view: &'a View<'_>,
@@ -85,11 +85,11 @@ fn followed<'a>(
 ) -> impl Iterator<Item = Dot> + 'a {
     let writer = world.by_incarnation[&op.dot.origin];
     let viewer = world.by_incarnation[&view.process.incarnation];
+    let has_come_round = world.are_far(writer, viewer)
+        || !world.config.calm && !view.process.truth[&view.table].applied.contains(&op.dot);
     let may_lack = move |origin: &Incarnation| {
         let origin = world.by_incarnation[origin];
-        view.log.is_zonal(op)
-            && world.are_far(writer, origin)
-            && (!world.config.calm || world.are_far(writer, viewer))
+        view.log.is_zonal(op) && world.are_far(writer, origin) && has_come_round
     };
     let had = op.leader_had.iter().flat_map(VersionVector::iter);
     let lacked = had.filter(move |(origin, _)| !may_lack(origin)).flat_map(|(origin, last)| {

@@ -145,22 +145,83 @@ fn a_table_that_becomes_ordered_has_one_leader_at_once() {
 }
 
 #[test]
-fn an_increment_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
+fn a_new_member_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
+    for [first, second] in [
+        ["INCRBY k0 1", "INCRBY k0 2"],
+        ["SADD k0 a", "SADD k0 b"],
+        ["HSET k0 a 1", "HSET k0 b 2"],
+        ["RPUSH k0 a", "RPUSH k0 b"],
+    ] {
+        let story = format!(
+            "database consistency=zonal
+             sites 3
+             start all
+             wait 60
+             link all
+             wait 300
+             send 0 {first} ; PEXPIREAT k0 +50
+             deliver 0 1 ops 9
+             send 1 {second}
+             deliver 1 2 ops 9
+             read 2 EXISTS k0 = 1
+             pass 60
+             read 2 EXISTS k0 = 0
+             whole"
+        );
+        scenario(3, &story);
+    }
+}
+
+/// The leader gets a difference while the request of a follower is on its way.
+#[test]
+fn exec_fails_only_for_its_own_key_also_after_a_sync() {
+    for (far_write, expected) in [("SET k1 other", 1), ("SET k0 own", 0)] {
+        let story = format!(
+            "overflow 1 0
+             send 1 {far_write}
+             watch-key 2 k0
+             exec 2 SET k2 done
+             resume 1 0
+             deliver 1 0 messages 9
+             deliver 0 1 messages 9
+             answer 1 0 99
+             deliver 1 0 messages 99
+             finish 0
+             read 0 EXISTS k0 k1 = 1
+             send 1 DEL k0
+             deliver 1 0 ops 9
+             wait 30
+             read 2 EXISTS k2 = {expected}"
+        );
+        in_two_sites("zonal", &story);
+    }
+}
+
+#[test]
+fn a_far_write_does_not_overtake_a_write_of_the_leader_that_waits() {
     scenario(
-        3,
+        6,
         "database consistency=zonal
          sites 3
+         one-step 100000
          start all
          wait 60
          link all
          wait 300
-         send 0 INCRBY k0 1 ; PEXPIREAT k0 +50
-         deliver 0 1 ops 9
-         send 1 INCRBY k0 2
-         deliver 1 2 ops 9
-         read 2 GET k0 = 2
-         pass 60
-         read 2 EXISTS k0 = 0
+         send 0 SET k3 warm
+         rest
+         overflow 0 3
+         send 1 SET k0 dropped
+         deliver 1 0 ops 9
+         resume 0 3
+         send 0 SET k1 waits
+         send 2 SET k2 later
+         deliver 2 0 ops 9
+         deliver 0 3 messages 9
+         deliver 0 3 ops 9
+         read 3 EXISTS k1 k2 = 0
+         wait 100
+         read 3 EXISTS k0 k1 k2 = 3
          whole",
     );
 }

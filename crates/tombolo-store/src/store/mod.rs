@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
 use tombolo_core::{Replacement, Store, Takes, VersionVector};
-use tombolo_data::Arrivals;
 use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
+use tombolo_data::{Arrivals, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -251,6 +251,10 @@ impl Store for ConcurrentStore {
 
     fn may_hide_others(&self, key: &[u8]) -> bool {
         PartKey::parse(key).is_some_and(|part| part.role == Role::Lifetime)
+    }
+
+    fn gaining<'k>(&self, key: &'k [u8], value: &[u8]) -> Option<&'k [u8]> {
+        Subject::arrival(key, value)
     }
 
     fn lifetime_of(&self, key: &[u8]) -> Option<Box<[u8]>> {

@@ -21,12 +21,13 @@ const MOST: u64 = 8 * 1024 * 1024;
 /// a long path, whose delay varies more, it is a quarter of the round trip.
 const DELAY: Duration = Duration::from_millis(2);
 
-/// Time for which the fastest piece serves as the baseline. The baseline is then measured again,
-/// because the path may have become slower.
+/// Time for which the fastest piece serves as the baseline. The path may become slower, so the
+/// baseline is then measured again, once the window is at its smallest. With a larger one, the new
+/// baseline would contain the window's own queue, and allow a longer one.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Growth of the window, in bytes, for each piece that was not delayed. It is repeated for each
-/// [`STEP`] of the round trip, up to [`STEPS`] times.
+/// Growth of the window, in bytes, for each piece that was not delayed. If the piece was as fast as
+/// any on the link, it is repeated for each [`STEP`] of the round trip, up to [`STEPS`] times.
 const GROWTH: u64 = 16 * 1024;
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6;
@@ -44,7 +45,9 @@ struct Flow {
     /// The value of `sent` when the window was last full.
     full_at: u64,
     shrunk: Instant,
-    /// Time that the fastest piece took, and the start of the period that it was measured in.
+    /// Time that the fastest piece of all took.
+    round_trip: Duration,
+    /// Time that the fastest piece of a period took, and the start of that period.
     least: (Duration, Instant),
     /// Pieces that the peer has not taken in yet: the value of `sent` after each, and the time of
     /// sending.
@@ -60,6 +63,7 @@ impl Default for InFlight {
             window: LEAST,
             full_at: 0,
             shrunk: least.1,
+            round_trip: Duration::MAX,
             least,
             ends: VecDeque::new(),
         };
@@ -72,30 +76,33 @@ impl Flow {
         self.sent.saturating_sub(self.taken) >= self.window
     }
 
-    /// Returns true if a piece with the delay `took` was queued behind others.
-    fn has_waited(&mut self, took: Duration) -> bool {
+    /// Notes that a piece `took` a time. Returns the baseline.
+    fn measure(&mut self, took: Duration) -> Duration {
         let (least, since) = &mut self.least;
-        if since.elapsed() > REMEMBERED {
+        if since.elapsed() > REMEMBERED && self.window == LEAST {
             *least = took;
             *since = Instant::now();
         }
         *least = took.min(*least);
-        took > *least + DELAY.max(*least / 4)
+        self.round_trip = took.min(self.round_trip);
+        *least
     }
 
     /// Adapts the window to the newest of some `pieces`, which ends at `end` and `took` a time.
     fn adapt(&mut self, pieces: u64, end: u64, took: Duration) {
-        let has_waited = self.has_waited(took);
-        let (round_trip, _) = self.least;
+        let baseline = self.measure(took);
+        let allowed = DELAY.max(self.round_trip / 4);
+        let has_waited = took > baseline + allowed;
         // The pieces of the next round trip still show the old window.
-        if has_waited && self.shrunk.elapsed() >= round_trip {
+        if has_waited && self.shrunk.elapsed() >= baseline {
             // An oversized window delays writers, while a small one only slows the sync.
             self.window = (self.window / 8 * 7).max(LEAST);
             self.shrunk = Instant::now();
         }
         // Only a full window grows: otherwise the window was not the limit.
         if !has_waited && end <= self.full_at {
-            let steps = (round_trip.div_duration_f32(STEP) as u32).clamp(1, STEPS);
+            let most = if took <= self.round_trip + allowed { STEPS } else { 1 };
+            let steps = (self.round_trip.div_duration_f32(STEP) as u32).clamp(1, most);
             self.window = (self.window + pieces * u64::from(steps) * GROWTH).min(MOST);
         }
     }
@@ -169,6 +176,31 @@ mod tests {
             (taken + 1..=sent).for_each(|count| _ = pieces.taken(count * piece));
         }
         assert_eq!(pieces.flow.lock().window, MOST);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_queue_before_a_thin_path_does_not_grow_in_a_long_sync() {
+        // Milliseconds of the round trip and of a piece's transmission, and the largest window.
+        for (round_trip, each, most) in [(1, 3, 4), (100, 26, 8), (100, 260, 4)] {
+            let pieces = InFlight::default();
+            let mut arrivals = VecDeque::new();
+            let mut now = 0;
+            let mut free_at = 0;
+            let mut taken = 0;
+            while now < 120_000 {
+                while pieces.have_room() {
+                    pieces.sent(LEAST / 4);
+                    free_at = free_at.max(now) + each;
+                    arrivals.push_back(free_at + round_trip);
+                }
+                let next = arrivals.pop_front().unwrap();
+                tokio::time::advance(Duration::from_millis(next - now)).await;
+                now = next;
+                taken += LEAST / 4;
+                pieces.taken(taken);
+                assert!(pieces.flow.lock().window <= most * LEAST, "{each} ms, at {now} ms");
+            }
+        }
     }
 
     #[test]

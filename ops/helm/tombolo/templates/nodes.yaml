@@ -5,8 +5,8 @@
 {{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all, use `helm uninstall`" }}
 {{- end }}
 {{- if .Values.sites }}
-{{- if semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version }}
-{{- fail "sites needs Kubernetes 1.34 or later: older versions do not label pods with their region" }}
+{{- if semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version }}
+{{- fail "sites needs Kubernetes 1.35 or later: older versions do not label pods with their region" }}
 {{- else if hasKey .Values.settings "zone" }}
 {{- fail "sites does not go with settings.zone, which would put all nodes into one site" }}
 {{- else if lt (int .Values.replicas) (len .Values.sites) }}

@@ -366,6 +366,12 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "0",
     },
     Planted {
+        name: "a far site gets one append at a time",
+        file: "tombolo-raft/src/pipeline.rs",
+        right: "self.network.is_in_zone(self.seat)",
+        wrong: "false",
+    },
+    Planted {
         name: "a new node is filled from other sites",
         file: "tombolo-core/src/node/replication/first.rs",
         right: "near.is_empty() && !cx.catalog[id].opens_in_its_site()",

@@ -217,9 +217,6 @@ impl Machine {
             true => self.table.take_in_batch(from, ops),
             false => self.table.take_in(from, first),
         };
-        if arrival == Arrival::InOrder {
-            ops.iter().for_each(|op| self.keyspace.note_op(&self.table, op));
-        }
         (arrival, !self.table.relays(first.entry.dot.origin, from, arrival).is_empty())
     }
 
