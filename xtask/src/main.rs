@@ -42,9 +42,10 @@ fn simulate(arguments: &[String]) -> Result<ExitCode> {
     // Cargo names itself to the programs it runs, so the same toolchain builds the simulator.
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let (nodes, arguments): (Vec<_>, Vec<_>) = arguments.iter().partition(|it| *it == "--nodes");
-    let package = if nodes.is_empty() { "tombolo-sim" } else { "tombolo-nodesim" };
-    let run = ["run", "--quiet", "--profile", "simulate", "--package", package, "--"];
-    let status = Command::new(cargo).args(run).args(arguments).status();
+    let package: &[&str] =
+        if nodes.is_empty() { &["tombolo-sim", "--features=redis"] } else { &["tombolo-nodesim"] };
+    let run = ["run", "--quiet", "--profile", "simulate", "--package"];
+    let status = Command::new(cargo).args(run).args(package).arg("--").args(arguments).status();
     let code = status.context("cannot run cargo, which builds the simulator")?.code();
     // A process that a signal ended has no exit status.
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))

@@ -60,7 +60,7 @@ pub fn run(names: &[String]) -> Result<ExitCode> {
     ensure!(!chosen.is_empty(), "no mutant is called that; their names are in xtask/src/mutants");
     let copy = root.join("target/mutants");
     prepare(root, &copy)?;
-    let simulator = build(&copy, &["build", "--package", "tombolo-sim"])?;
+    let simulator = build(&copy, &["build", "--package=tombolo-sim", "--features=redis"])?;
     let needs_tests = chosen.iter().any(|mutant| mutant.seeds == 0);
     let tests = TESTS.iter().filter(|_| needs_tests).map(|[package, target]| {
         let program = build(&copy, &["test", "--no-run", "--package", package, target])?;

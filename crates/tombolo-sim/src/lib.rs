@@ -8,6 +8,9 @@
 //! that hold only then. The same seed plays the same schedule on every machine.
 //!
 //! Threads, sockets, real time and the inner workings of the core are outside the simulation.
+//!
+//! Programs need only [`check_resolver`]. Other schedules may have clients of Redis, and panic
+//! without the feature `redis`.
 
 mod atomic;
 mod backups;

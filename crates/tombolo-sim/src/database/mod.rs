@@ -2,6 +2,8 @@
 
 mod absence;
 mod end;
+#[cfg_attr(not(feature = "redis"), path = "no_executor.rs")]
+mod executor;
 mod folds;
 mod judging;
 mod neighbour;
@@ -12,5 +14,5 @@ mod sending;
 mod stream_steps;
 mod streams;
 
+pub(crate) use executor::serve;
 pub(crate) use judging::Ending;
-pub(crate) use protocol::serve;

@@ -1,6 +1,7 @@
 //! Reads of the database: its content as clients get it, and the check of that content.
 
-use super::protocol::{call, replies, serve};
+use super::executor::serve;
+use super::protocol::{call, replies};
 use crate::clients::Shown;
 use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
 use crate::violation::{Checked, Violation};

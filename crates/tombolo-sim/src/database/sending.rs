@@ -1,8 +1,8 @@
 //! The steps of the database's clients, and the work that the library does for them.
 
+use super::executor::{self, serve};
 use super::judging::Ending;
 use super::neighbour::displace;
-use super::protocol::serve;
 use crate::clients::{Form, Watch, Work};
 use crate::oracle::Cause;
 use crate::process::Process;
@@ -86,7 +86,7 @@ impl World {
         let call = if work.form == Form::Proposal {
             self.propose(process, &mut work, &mut argument)
         } else {
-            let procedure = tombolo_redis::PROCEDURE;
+            let procedure = executor::procedure();
             let is_long = work.form == Form::Script || self.rng.chance(10) && !work.scans();
             Call { procedure, is_long, condition, argument: &argument, ..Call::default() }
         };

@@ -1,7 +1,8 @@
 //! The checks of a database whose keys are streams.
 
+use super::executor::serve;
 use super::judging::Ending;
-use super::protocol::{call, replies, serve};
+use super::protocol::{call, replies};
 use crate::clients::Work;
 use crate::model::{
     Command, Event, Id, Liberty, Reply, Stream, Streams, Witness, Writing, ids_read,

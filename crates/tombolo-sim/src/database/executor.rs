@@ -1,0 +1,45 @@
+//! The shipping executor of Redis commands.
+
+use crate::model::{Command, Reply};
+use std::sync::LazyLock;
+use tombolo_data::Transaction;
+use tombolo_redis::protocol::Command as Parsed;
+use tombolo_redis::spec::Route;
+use tombolo_redis::{Answer, Call, CommandTable, Ended, Header, Host};
+
+static COMMANDS: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]));
+
+/// Returns the name under which a leader knows [`serve`].
+pub(super) fn procedure() -> &'static str {
+    tombolo_redis::PROCEDURE
+}
+
+/// The procedure that executes the commands of clients.
+pub(crate) fn serve(transaction: &mut Transaction<'_>, call: &[u8]) -> Vec<u8> {
+    tombolo_redis::serve(transaction, &Host::new(&COMMANDS), call)
+}
+
+/// Joins encoded commands into the argument of [`serve`].
+pub(super) fn call(commands: impl Iterator<Item = Vec<u8>>, is_exec: bool) -> Vec<u8> {
+    let alone = Header::default();
+    let mut call = Call::new(&if is_exec { alone.for_exec() } else { alone });
+    commands.for_each(|command| call.push_raw(&command));
+    call.into_bytes()
+}
+
+/// Splits the answer of [`serve`] into replies, and parses each.
+pub(super) fn replies(answer: &[u8], parse: fn(&[u8]) -> Reply) -> Vec<Reply> {
+    let Answer { replies, .. } = Answer::parse(answer).expect("no call fails as a whole");
+    let reply = |ended: Ended<'_>| match ended {
+        Ended::Replied(bytes) => parse(bytes),
+        Ended::Nothing => unreachable!("no command blocks"),
+    };
+    replies.map(reply).collect()
+}
+
+/// Tests if the row of a command asks for the leader.
+pub(super) fn needs_leader(command: &Command) -> bool {
+    let parsed: Parsed = command.iter().map(String::as_bytes).collect();
+    let spec = COMMANDS.resolve(parsed.args()).ok().flatten().expect("a command of Redis");
+    spec.route(parsed.args()) == Route::Leader
+}
