@@ -1,9 +1,9 @@
-// Included by the tests of each crate that has a format; see README.md.
+// Included by the tests of each crate that has a format, through its link to this folder.
 
 /// Checks that `bytes.txt` of the newest protocol has these bytes under this name.
 #[track_caller]
 fn assert_frozen(name: &str, bytes: &[u8]) {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../frozen");
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("frozen");
     let versions = std::fs::read_dir(&root).unwrap().filter_map(|entry| {
         entry.ok()?.file_name().to_str()?.strip_prefix("protocol-")?.parse::<u16>().ok()
     });

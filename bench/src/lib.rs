@@ -32,6 +32,8 @@ pub mod usage;
 mod book {
     #[doc = include_str!("../../README.md")]
     struct Readme;
+    #[doc = include_str!("../../crates/tombolo/README.md")]
+    struct ReadmeOfTheCrate;
     #[doc = include_str!("../../docs/getting-started.md")]
     struct GettingStarted;
     #[doc = include_str!("../../docs/tutorial.md")]

@@ -60,8 +60,8 @@ mod tests {
     fn every_policy_is_documented() {
         let help = DeclaredArgs::augment_args(Command::new("create")).render_long_help();
         let help = help.to_string();
-        let policies = include_str!("../../../docs/policies.md");
-        let protocol = include_str!("../../../docs/protocol.md");
+        let policies = include_str!("../docs/policies.md");
+        let protocol = include_str!("../docs/protocol.md");
         let known: Vec<Policy> = (0..=u8::MAX).filter_map(Policy::numbered).collect();
         assert!(known.len() > 1);
         for policy in known {

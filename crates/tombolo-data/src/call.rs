@@ -270,7 +270,7 @@ mod tests {
     use crate::operation::{Edit, Expect, Expiry};
     use std::time::{Duration, UNIX_EPOCH};
 
-    include!("../../../frozen/check.rs");
+    include!("../frozen/check.rs");
 
     fn bytes(text: &str) -> Box<[u8]> {
         text.as_bytes().into()

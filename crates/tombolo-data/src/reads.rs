@@ -219,7 +219,7 @@ fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
 mod tests {
     use super::*;
 
-    include!("../../../frozen/check.rs");
+    include!("../frozen/check.rs");
 
     #[test]
     fn reads_are_frozen() {

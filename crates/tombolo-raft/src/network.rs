@@ -338,7 +338,7 @@ mod tests {
     use openraft::testing::log_id;
     use openraft::{EntryPayload, Membership};
 
-    include!("../../../frozen/check.rs");
+    include!("../frozen/check.rs");
 
     fn check(name: &str, message: &Message) {
         assert_frozen(name, &postcard::to_stdvec(message).unwrap());

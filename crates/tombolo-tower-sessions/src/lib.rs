@@ -1,16 +1,4 @@
-//! A session store for [`tower-sessions`](https://docs.rs/tower-sessions). A user logs in at one
-//! node, and is known at all. Loading a session reads memory, and waits for nobody.
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let node = tombolo::Node::builder().listen("127.0.0.1:0".parse()?).start().await?;
-//! let store = tombolo_tower_sessions::Store::open(&node, "sessions").await?;
-//! let service: axum::Router =
-//!     axum::Router::new().layer(tower_sessions::SessionManagerLayer::new(store));
-//! # Ok(())
-//! # }
-//! ```
+#![doc = include_str!("../README.md")]
 #![deny(missing_docs)]
 
 use async_trait::async_trait;

@@ -7,7 +7,7 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Kind, Mark, Millis, NodeId, Stamp
 use tombolo_core::{fingerprint_of, fragment_of, part_of};
 use tombolo_wire::hello::Secret;
 
-include!("../../../frozen/check.rs");
+include!("../frozen/check.rs");
 
 #[derive(Serialize, Deserialize)]
 enum Shape {

@@ -272,7 +272,7 @@ fn two_servers_cannot_share_an_address() {
 
 #[test]
 fn every_setting_has_a_row_in_the_documentation() {
-    let page = include_str!("../../../../docs/configuration.md");
+    let page = include_str!("../../docs/configuration.md");
     let table = page.split_once("| key | default | what it says |").unwrap().1;
     let rows = table.lines().skip(2).take_while(|line| line.starts_with("| `"));
     let rows: Vec<(&str, &str)> = rows

@@ -202,7 +202,7 @@ mod tests {
     use crate::protocol::Protocol;
     use std::time::Duration;
 
-    include!("../../../../frozen/check.rs");
+    include!("../../frozen/check.rs");
 
     #[test]
     fn calls_and_their_answers_are_frozen() {

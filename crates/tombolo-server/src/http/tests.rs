@@ -314,7 +314,7 @@ fn the_json_of_the_status_stays_as_clients_know_it() {
 
 #[test]
 fn every_field_of_the_status_is_documented() {
-    let page = include_str!("../../../../docs/http.md");
+    let page = include_str!("../../docs/http.md");
     for line in include_str!("tests/status.json").lines() {
         // A line with a field begins with its name: `"round_trip_micros": 250,`.
         if let Some((name, _)) = line.trim().split_once(": ") {
@@ -351,7 +351,7 @@ fn every_metric_has_help_and_type_before_its_samples() {
 
 #[test]
 fn every_metric_is_documented() {
-    let page = include_str!("../../../../docs/metrics.md");
+    let page = include_str!("../../docs/metrics.md");
     let text = render(&full_status());
     for described in text.lines().filter_map(|line| line.strip_prefix("# TYPE tombolo_")) {
         let name = described.split(' ').next().unwrap();

@@ -21,7 +21,7 @@ use tombolo_wire::{
     split_packet,
 };
 
-include!("../../../../frozen/check.rs");
+include!("../../frozen/check.rs");
 
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);

@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(read(&swapped, 64), Err(Damage::Checksum { block: 0 }));
     }
 
-    include!("../../../../frozen/check.rs");
+    include!("../../frozen/check.rs");
 
     #[test]
     fn the_container_of_a_snapshot_is_frozen() {

@@ -246,7 +246,7 @@ impl Strict {
 mod tests {
     use super::*;
 
-    include!("../../../../frozen/check.rs");
+    include!("../../frozen/check.rs");
 
     #[test]
     fn commands_and_messages_are_frozen() {

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use foca::{Codec, Header, Member, Message, PostcardCodec, State};
 
-    include!("../../../../frozen/check.rs");
+    include!("../../frozen/check.rs");
 
     #[test]
     fn the_messages_of_the_failure_detector_are_frozen() {
