@@ -10,6 +10,7 @@ mod imports;
 mod layers;
 mod limits;
 mod names;
+mod packages;
 mod purity;
 mod references;
 mod saving;
@@ -63,6 +64,7 @@ pub fn run() -> Result<ExitCode> {
     violations.extend(surface::check(&files));
     violations.extend(futures::check(&files));
     violations.extend(names::check(&files));
+    violations.extend(packages::check(&files));
     violations.extend(references::check(&files)?);
     for file in &files {
         violations.extend(words::check_text(file));
@@ -88,7 +90,7 @@ pub fn run() -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Every file that git tracks, or would add. Binary files have no text.
+/// Every file that git tracks, or would add. Binary files and symbolic links have no text.
 fn files(root: &Path) -> Result<Vec<File>> {
     let listing = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -103,8 +105,9 @@ fn files(root: &Path) -> Result<Vec<File>> {
         let place = root.join(path);
         // The rest are deleted files that git still lists, and directories of other repositories.
         if place.is_file() {
-            // Links may lead to binary files, too.
-            let text = std::fs::read_to_string(&place).unwrap_or_default();
+            // The target of a link is checked under its own path.
+            let text = std::fs::read_to_string(&place).ok().filter(|_| !place.is_symlink());
+            let text = text.unwrap_or_default();
             files.push(File { path: path.to_owned(), text });
         }
     }

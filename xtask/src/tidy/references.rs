@@ -101,7 +101,7 @@ fn broken_links(file: &File, paths: &[&str]) -> Vec<Violation> {
 }
 
 /// The path from the root of what the file `from` calls `target`.
-fn resolve(from: &str, target: &str) -> String {
+pub fn resolve(from: &str, target: &str) -> String {
     let mut parts: Vec<&str> = from.split('/').collect();
     // Links are relative to the folder of the file.
     parts.pop();
