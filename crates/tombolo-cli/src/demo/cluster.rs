@@ -8,6 +8,7 @@ use tombolo::Status;
 use tombolo::status::{MemberState, Verdict};
 
 use super::node::{Node, Plan};
+use crate::client::{Client, Reply};
 use crate::interrupt::Interrupt;
 
 /// Time limit for every condition that the demo waits for.
@@ -87,6 +88,31 @@ impl Cluster {
             }
             ensure!(!self.is_interrupted(), "interrupted");
             ensure!(began.elapsed() <= within, self.why_not(what, within));
+            thread::sleep(LOOK_EVERY);
+        }
+    }
+
+    /// Waits until `redis` reads `value` in `table`, which stays selected.
+    pub(super) fn wait_for_value(
+        &self,
+        redis: &mut Client,
+        table: &str,
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<()> {
+        let wanted = [Reply::Simple("OK".to_owned()), Reply::Bulk(value.map(str::to_owned))];
+        let began = Instant::now();
+        loop {
+            let found = redis.pipeline(&[["SELECT", table], ["GET", key]])?;
+            if found == wanted {
+                return Ok(());
+            }
+            // Return an error instead of exiting on Ctrl-C, because the nodes must be stopped.
+            ensure!(!self.is_interrupted(), "interrupted");
+            ensure!(
+                began.elapsed() <= PATIENCE,
+                "SELECT {table} and GET {key}: still {found:?}, not {wanted:?}"
+            );
             thread::sleep(LOOK_EVERY);
         }
     }

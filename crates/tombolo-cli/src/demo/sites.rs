@@ -97,7 +97,7 @@ fn show_arrivals(cluster: &Cluster) -> Result<()> {
     call(&mut writer, &["SET", "greeting", "hello"])?;
     // The sites are in the order of their distance from the first one.
     let line = in_each_site(cluster, |redis| {
-        wait_for_value(cluster, redis, "greeting", Some("hello"))?;
+        cluster.wait_for_value(redis, "default", "greeting", Some("hello"))?;
         Ok(measured(began.elapsed()))
     })?;
     print_line(format!("  a key written in {} is read after: {line}", SITES[0]));
@@ -111,7 +111,7 @@ fn show_counter(cluster: &Cluster) -> Result<()> {
     let began = Instant::now();
     let sum = (10 * SITES.len()).to_string();
     for node in cluster.nodes() {
-        wait_for_value(cluster, &mut node.redis()?, "visits", Some(sum.as_str()))?;
+        cluster.wait_for_value(&mut node.redis()?, "default", "visits", Some(sum.as_str()))?;
     }
     let took = measured(began.elapsed());
     print_line(format!("  INCRBY visits 10 in each site: every node reads {sum} after {took}"));
@@ -140,10 +140,8 @@ fn show_lock(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_until("strict table on every node", PATIENCE, |views| {
         views.iter().all(|view| view.tables.iter().any(|it| it.name == LOCKS && it.writable))
     })?;
-    let mut founder = first_of(cluster, 0).redis()?;
-    call(&mut founder, &["SELECT", LOCKS])?;
     // The first request founds the group.
-    wait_for_value(cluster, &mut founder, LOCK, None)?;
+    cluster.wait_for_value(&mut first_of(cluster, 0).redis()?, LOCKS, LOCK, None)?;
     cluster.wait_until("voters", PATIENCE, |views| {
         let mut groups = views.iter().map(|view| view.strict.as_ref());
         groups.all(|group| group.is_some_and(|it| it.voters().count() >= SITES.len()))
@@ -204,23 +202,4 @@ fn call(redis: &mut Client, command: &[&str]) -> Result<()> {
     let reply = redis.call(command)?;
     ensure!(reply.error().is_none(), "{}: {reply:?}", command.join(" "));
     Ok(())
-}
-
-fn wait_for_value(
-    cluster: &Cluster,
-    redis: &mut Client,
-    key: &str,
-    value: Option<&str>,
-) -> Result<()> {
-    let wanted = Reply::Bulk(value.map(str::to_owned));
-    let began = Instant::now();
-    loop {
-        let found = redis.call(&["GET", key])?;
-        if found == wanted {
-            return Ok(());
-        }
-        ensure!(!cluster.is_interrupted(), "interrupted");
-        ensure!(began.elapsed() <= PATIENCE, "GET {key}: still {found:?}, not {wanted:?}");
-        thread::sleep(PAUSE);
-    }
 }

@@ -1,14 +1,13 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use tombolo::Status;
 
 use super::split;
 use super::stage::{Tour, tell};
 use crate::client::Reply;
-use crate::demo::cluster::PATIENCE;
 use crate::terminal::{Page, Tone, wants_colours};
 use crate::text::{Grid, measured};
 
@@ -18,8 +17,6 @@ pub(super) const KEY: &str = "colour";
 pub(super) const PRESENCE: &str = "presence";
 /// Pause between the writes of the two sides, so that one is clearly later.
 const APART: Duration = Duration::from_millis(20);
-/// Interval for reading values while waiting for them.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 /// A table of step 6: its policy, the value that each side writes, and the expected outcome.
 pub(super) struct Case {
@@ -150,13 +147,6 @@ impl Tour<'_> {
         Ok(())
     }
 
-    fn value(&self, node: usize, table: &str, key: &str) -> Result<Reply> {
-        let commands = [["SELECT", table], ["GET", key]];
-        let replies = self.redis(node)?.pipeline(&commands)?;
-        // The first reply is that of SELECT.
-        replies.into_iter().nth(1).context("no reply")
-    }
-
     /// Waits until every node reads `value`.
     pub(super) fn wait_for_value(&self, table: &str, key: &str, value: Option<&str>) -> Result<()> {
         (0..self.count()).try_for_each(|node| self.wait_for_value_on(node, table, key, value))
@@ -169,21 +159,7 @@ impl Tour<'_> {
         key: &str,
         value: Option<&str>,
     ) -> Result<()> {
-        let wanted = Reply::Bulk(value.map(str::to_owned));
-        let began = Instant::now();
-        loop {
-            let found = self.value(node, table, key)?;
-            if found == wanted {
-                return Ok(());
-            }
-            // Return an error instead of exiting on Ctrl-C, because the nodes must still be
-            // stopped.
-            ensure!(!self.cluster.is_interrupted(), "interrupted");
-            if began.elapsed() > PATIENCE {
-                let name = self.name(node);
-                bail!("GET {key} in table {table} on {name}: still {found:?}, not {wanted:?}");
-            }
-            thread::sleep(LOOK_EVERY);
-        }
+        let found = self.cluster.wait_for_value(&mut self.redis(node)?, table, key, value);
+        found.with_context(|| format!("on {}", self.name(node)))
     }
 }
