@@ -1,17 +1,27 @@
-//! HTTP requests, one for each connection.
+//! HTTP requests, one for each connection. `ureq` speaks the protocol over a [`Socket`].
 
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
-use std::time::{Duration, Instant};
+use std::io::{self, Read, Write};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use ureq::config::Config;
+use ureq::http::{self, Response, Uri, header};
+use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{
+    Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport,
+};
+use ureq::{Agent, Body, Error, SendBody};
 
 use super::login::credentials;
 use super::socket::{self, Socket};
 
 /// Maximum size of a response. No node sends that much, but another program at the address might.
-const LARGEST: usize = 16 * 1024 * 1024;
+const LARGEST: u64 = 16 * 1024 * 1024;
 /// Limit of a response's head.
 const LONGEST_HEAD: usize = 16 * 1024;
+/// Size of a connection's buffer for each direction.
+const BUFFER: usize = 64 * 1024;
 
 const NOT_HTTP: &str = "what answers does not speak HTTP";
 const CUT_OFF: &str = "the answer was cut off";
@@ -39,128 +49,175 @@ pub(super) struct Request<'a> {
     pub(super) address: &'a str,
     pub(super) method: &'a str,
     pub(super) path: String,
-    /// Time limit of each read and write, and of a response that is not streamed.
+    /// Time limit of each read and write, of the response's head, and of a body that is not
+    /// streamed.
     pub(super) timeout: Duration,
 }
 
 impl Request<'_> {
     /// Sends the request with `length` bytes of `body`, and waits for the response.
     pub(super) fn exchange(&self, body: impl Read, length: u64) -> io::Result<Answer> {
-        let mut stream = socket::connect(self.address, self.timeout)?;
-        let sent = self.send(&mut stream, body, length);
-        // A node that refuses a body responds before it has read everything, so that sending fails.
-        // The response then says more than the error of sending.
-        let mut answer = Vec::new();
-        let came = self.read_rest(stream, &mut answer);
-        // The earliest failure is the cause of the later ones.
-        parse(&answer).map_err(|error| sent.and(came).err().unwrap_or(error))
+        answer_of(self.send(body, length, Some(self.timeout))?)
     }
 
     /// Sends the request, and copies a streamed response to `out`. Returns its length, or any other
     /// response instead of copying it.
     pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, Answer>> {
-        let mut stream = BufReader::new(socket::connect(self.address, self.timeout)?);
-        self.send(stream.get_mut(), io::empty(), 0)?;
-        let mut head = Vec::new();
-        // Every read is bounded, because any program may answer at the address.
-        while !head.ends_with(b"\r\n\r\n") {
-            let count = stream.by_ref().take(1024).read_until(b'\n', &mut head)?;
-            if count == 0 || head.len() > LONGEST_HEAD {
-                return Err(wrong(NOT_HTTP));
-            }
-        }
-        // HTTP header names are case-insensitive.
-        let text = String::from_utf8_lossy(&head).to_ascii_lowercase();
+        let response = self.send(io::empty(), 0, None)?;
         // The length of a backup is not known in advance, so a node uses chunked encoding.
-        if text.starts_with("http/1.1 200 ") && text.contains("\r\ntransfer-encoding: chunked\r\n")
-        {
-            return copy_chunks(stream, out).map(Ok);
+        let is_streamed = response.headers().contains_key(header::TRANSFER_ENCODING);
+        if response.status() != http::StatusCode::OK || !is_streamed {
+            return answer_of(response).map(Err);
         }
-        self.read_rest(stream, &mut head)?;
-        parse(&head).map(Err)
+        let copied = io::copy(&mut response.into_body().into_reader(), out);
+        copied.map(Ok).map_err(|error| explained(error.into(), CUT_OFF))
     }
 
-    fn send(&self, stream: &mut Socket, body: impl Read, length: u64) -> io::Result<()> {
-        let Request { address, method, path, .. } = self;
-        let mut out = BufWriter::new(stream);
-        write!(out, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n")?;
+    /// Returns once the head of the response is there. `body_within` limits the time for the rest.
+    fn send(
+        &self,
+        body: impl Read,
+        length: u64,
+        body_within: Option<Duration>,
+    ) -> io::Result<Response<Body>> {
+        let unsent = Arc::new(OnceLock::<io::Error>::new());
+        let wire = Wire {
+            socket: socket::connect(self.address, self.timeout)?,
+            buffers: LazyBuffers::new(BUFFER, BUFFER),
+            unsent: Arc::clone(&unsent),
+        };
+        let config = Config::builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None)
+            .max_response_header_size(LONGEST_HEAD)
+            .timeout_per_read(Some(self.timeout))
+            .timeout_recv_response(Some(self.timeout))
+            .timeout_recv_body(body_within)
+            .build();
+        let agent = Agent::with_parts(config, Connected(Mutex::new(Some(wire))), NoLookup);
+        let mut head = http::Request::builder()
+            .method(self.method)
+            .uri(format!("http://{}{}", self.address, self.path))
+            .header(header::CONNECTION, "close")
+            .header(header::CONTENT_LENGTH, length);
         if let Some((user, password)) = credentials() {
-            let credentials = BASE64_STANDARD.encode(format!("{user}:{password}"));
-            write!(out, "Authorization: Basic {credentials}\r\n")?;
+            let encoded = BASE64_STANDARD.encode(format!("{user}:{password}"));
+            head = head.header(header::AUTHORIZATION, format!("Basic {encoded}"));
         }
-        write!(out, "Content-Length: {length}\r\n\r\n")?;
-        io::copy(&mut body.take(length), &mut out)?;
-        out.flush()
-    }
-
-    /// Appends to `answer` until the other side closes the connection.
-    fn read_rest(&self, mut stream: impl Read, answer: &mut Vec<u8>) -> io::Result<()> {
-        let deadline = Instant::now() + self.timeout;
-        let mut buffer = [0; 16 * 1024];
-        while let count @ 1.. = stream.read(&mut buffer)? {
-            answer.extend_from_slice(&buffer[..count]);
-            if answer.len() > LARGEST {
-                return Err(io::Error::other("the answer is too long to be a node's"));
-            }
-            // The stream's timeout restarts with every read, so a deadline must limit the total.
-            if Instant::now() > deadline {
-                return Err(io::ErrorKind::TimedOut.into());
-            }
-        }
-        Ok(())
+        let mut upload = Upload { body, unsent: &unsent }.take(length);
+        let request = head.body(SendBody::from_reader(&mut upload)).map_err(io::Error::other)?;
+        // The earliest failure is the cause of the later ones.
+        agent.run(request).map_err(|error| match unsent.get() {
+            Some(first) => io::Error::new(first.kind(), first.to_string()),
+            None => explained(error, NOT_HTTP),
+        })
     }
 }
 
-/// Copies a body in chunked encoding to `out`. Returns its length.
-fn copy_chunks(mut stream: impl BufRead, out: &mut dyn Write) -> io::Result<u64> {
-    let mut total = 0;
-    loop {
-        let mut line = Vec::new();
-        stream.by_ref().take(64).read_until(b'\n', &mut line)?;
-        let digits = String::from_utf8_lossy(line.trim_ascii_end());
-        let length = u64::from_str_radix(&digits, 16).map_err(|_| wrong(CUT_OFF))?;
-        // A complete response ends with an empty chunk.
-        if length == 0 {
-            return Ok(total);
-        }
-        total += io::copy(&mut stream.by_ref().take(length), out)?;
-        // `copy` reports no error if the stream ends early, but then the chunk's CR LF is missing.
-        let mut end = [0; 2];
-        stream.read_exact(&mut end).map_err(|_| wrong(CUT_OFF))?;
-        if end != *b"\r\n" {
-            return Err(wrong("the answer is not in chunks as it says"));
-        }
-    }
+fn answer_of(response: Response<Body>) -> io::Result<Answer> {
+    let code = response.status().as_u16();
+    let read = response.into_body().into_with_config().limit(LARGEST).read_to_vec();
+    let bytes = read.map_err(|error| explained(error, CUT_OFF))?;
+    Ok(Answer { code, body: String::from_utf8(bytes).map_err(|_| wrong(NOT_HTTP))? })
 }
 
-fn parse(answer: &[u8]) -> io::Result<Answer> {
-    let text = str::from_utf8(answer).ok().filter(|text| text.starts_with("HTTP/1."));
-    let parts = text.and_then(|text| text.split_once("\r\n\r\n"));
-    let (head, body) = parts.ok_or_else(|| wrong(NOT_HTTP))?;
-    let code = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| wrong("the answer has no status code"))?;
-    // `Connection: close` ends the body with the stream, so only the length tells a complete body
-    // from one that was cut off.
-    for (name, value) in head.lines().filter_map(|line| line.split_once(':')) {
-        if name.eq_ignore_ascii_case("content-length") && value.trim().parse() != Ok(body.len()) {
-            return Err(wrong(CUT_OFF));
-        }
-        // A node uses no transfer encoding for such responses.
-        if name.eq_ignore_ascii_case("transfer-encoding") {
-            return Err(wrong("the answer is encoded as no node does it"));
-        }
+/// Words an error for the operator. `malformed` stands for input that is invalid or ends early.
+fn explained(error: Error, malformed: &str) -> io::Error {
+    match error {
+        Error::Io(cause) if cause.kind() != io::ErrorKind::UnexpectedEof => cause,
+        Error::Timeout(_) => io::ErrorKind::TimedOut.into(),
+        Error::BodyExceedsLimit(_) => wrong("the answer is too long to be a node's"),
+        _ => wrong(malformed),
     }
-    Ok(Answer { code, body: body.to_owned() })
 }
 
 fn wrong(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
+/// A connection as `ureq` uses it.
+#[derive(Debug)]
+struct Wire {
+    socket: Socket,
+    buffers: LazyBuffers,
+    /// The error that has ended the sending. A node that refuses a body responds before it has read
+    /// everything. `ureq` would not read that response after an error, so the error is kept here.
+    unsent: Arc<OnceLock<io::Error>>,
+}
+
+impl Transport for Wire {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), Error> {
+        if self.unsent.get().is_some() {
+            return Ok(());
+        }
+        // The socket has its own time limit for a write.
+        let written = self.socket.write_all(&self.buffers.output()[..amount]);
+        if let Err(error) = written.and_then(|()| self.socket.flush()) {
+            self.unsent.get_or_init(|| error);
+        }
+        Ok(())
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        if let Some(left) = timeout.for_read().not_zero() {
+            self.socket.set_read_timeout(*left)?;
+        }
+        let count = self.socket.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(count);
+        Ok(count > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        // No connection serves a second request.
+        false
+    }
+}
+
+/// The body of a request. Once sending has failed, the rest of a large file is not read.
+struct Upload<'a, R> {
+    body: R,
+    unsent: &'a OnceLock<io::Error>,
+}
+
+impl<R: Read> Read for Upload<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unsent.get().is_some() { Ok(buffer.len()) } else { self.body.read(buffer) }
+    }
+}
+
+/// Hands an open connection to `ureq`.
+#[derive(Debug)]
+struct Connected(Mutex<Option<Wire>>);
+
+impl Connector for Connected {
+    type Out = Wire;
+
+    fn connect(&self, _: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<Wire>, Error> {
+        Ok(self.0.lock().ok().and_then(|mut wire| wire.take()))
+    }
+}
+
+/// Keeps `ureq` from looking up the name of a host that is connected already.
+#[derive(Debug)]
+struct NoLookup;
+
+impl Resolver for NoLookup {
+    fn resolve(&self, _: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, Error> {
+        Ok(self.empty())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::net::TcpListener;
+
+    const PATIENCE: Duration = Duration::from_secs(5);
 
     /// Serves one request with `bytes` as its response. Returns the address.
     fn answering(bytes: &'static [u8]) -> String {
@@ -175,7 +232,7 @@ mod tests {
     }
 
     fn ask(bytes: &'static [u8]) -> io::Result<Answer> {
-        request(&answering(bytes), "GET", "/", Duration::from_secs(5))
+        request(&answering(bytes), "GET", "/", PATIENCE)
     }
 
     #[test]
@@ -193,7 +250,33 @@ mod tests {
         );
         assert_eq!(error(b"-ERR unknown command\r\n"), "what answers does not speak HTTP");
         assert_eq!(error(b"SSH-2.0-x\r\n\r\n"), "what answers does not speak HTTP");
-        assert!(ask(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n").is_err());
+    }
+
+    #[test]
+    fn a_stream_without_its_last_chunk_is_an_error() {
+        const WHOLE: &[u8] =
+            b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nab\r\n0\r\n\r\n";
+        let download = |cut: usize| {
+            let address = answering(&WHOLE[..WHOLE.len() - cut]);
+            let request =
+                Request { address: &address, method: "GET", path: "/".into(), timeout: PATIENCE };
+            request.download(&mut io::sink()).map_err(|error| error.to_string())
+        };
+        assert_eq!(download(0), Ok(Ok(2)));
+        for cut in 5..=10 {
+            assert_eq!(download(cut), Err(CUT_OFF.to_owned()), "{cut}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_in_the_middle_of_an_upload_is_the_answer() {
+        let address = answering(b"HTTP/1.1 400 Bad Request\r\ncontent-length: 2\r\n\r\nno");
+        let request =
+            Request { address: &address, method: "POST", path: "/".into(), timeout: PATIENCE };
+        let mut file = io::repeat(0).take(1 << 30);
+        let answer = request.exchange(&mut file, 1 << 30).unwrap();
+        assert_eq!(answer, Answer { code: 400, body: "no".into() });
+        assert!(file.limit() > 0, "the whole file was read");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Connections to nodes, with or without TLS.
 
+use std::fmt::Debug;
 use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::path::Path;
@@ -25,6 +26,7 @@ pub fn use_tls(ca: Option<&Path>) -> Result<(), TlsError> {
 }
 
 /// Connection to a node.
+#[derive(Debug)]
 pub(super) struct Socket(Box<dyn Stream>);
 
 impl Socket {
@@ -33,7 +35,7 @@ impl Socket {
     }
 }
 
-trait Stream: Read + Write + Send {
+trait Stream: Read + Write + Debug + Send + Sync {
     fn tcp(&self) -> &TcpStream;
 }
 
