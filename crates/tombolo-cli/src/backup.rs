@@ -1,17 +1,19 @@
 //! `tombolo backup` and `tombolo restore`.
 
-use std::io::{self, BufWriter, Seek as _, Write as _};
+use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
+use tombolo::raw::Tally;
 use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::RestoreView;
 
 use crate::args::{BackupArgs, RestoreArgs};
-use crate::client::{Api, escaped};
+use crate::client::{Api, STATUS_WITHIN, escaped};
 use crate::exit::{Exit, status_of};
+use crate::progress::{self, Progress, Reading, Unit};
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
 
@@ -20,7 +22,15 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     let table = args.table.as_ref().map(|table| format!("?table={}", escaped(table)));
     let path = format!("backup{}", table.unwrap_or_default());
     let count = write_whole(&args.file, |out| {
-        let downloaded = api.download(&path, out);
+        let downloaded = if progress::is_shown() {
+            let progress = Progress::start("saving", Unit::Records, records(api, args));
+            api.download(
+                &path,
+                &mut Saving { out: &mut *out, tally: Some(Tally::default()), progress },
+            )
+        } else {
+            api.download(&path, out)
+        };
         if downloaded.is_err() && out.stream_position()? > 0 {
             bail!(
                 "the backup broke off: the node has ended, or its tables changed faster than the \
@@ -32,6 +42,37 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     })?;
     print_line(format!("{} in {}", bytes(count), args.file.display()));
     Ok(ExitCode::SUCCESS)
+}
+
+/// The number of records that the backup will have, if the node tells it.
+fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
+    let mut tables = api.status(STATUS_WITHIN).ok()?.tables;
+    tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
+    Some(tables.iter().map(|table| table.records as u64).sum())
+}
+
+/// Passes a backup on, and counts its records. The node compresses it while it sends it, so the
+/// number of its bytes is not known in advance.
+struct Saving<W> {
+    out: W,
+    /// `None` after bytes that this release cannot read, which are saved all the same.
+    tally: Option<Tally>,
+    progress: Progress,
+}
+
+impl<W: Write> Write for Saving<W> {
+    fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(piece)?;
+        match self.tally.as_mut().map(|tally| tally.feed(&piece[..written])) {
+            Some(Ok(count)) => self.progress.advance(count),
+            _ => self.tally = None,
+        }
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
 }
 
 /// Lets `fill` write a file, which gets the name `path` once it is complete and on the disk.
@@ -89,7 +130,8 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
     let path =
         format!("restore?dry_run={dry_run}&exact={}{}", args.exact, table.unwrap_or_default());
-    Ok(api.parsed(&api.upload(&path, file, length)?)?)
+    let input = Reading::start(if dry_run { "checking" } else { "restoring" }, file, Some(length));
+    Ok(api.parsed(&api.upload(&path, input, length)?)?)
 }
 
 fn line(table: &RestoredTable, exact: bool) -> String {

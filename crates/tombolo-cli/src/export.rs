@@ -1,6 +1,6 @@
 //! `tombolo export`.
 
-use std::io::{self, BufReader, BufWriter, Write as _};
+use std::io::{BufReader, BufWriter, Read, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,8 +13,10 @@ use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader};
 use crate::backup::write_whole;
 use crate::client::{Client, NodeAddress};
 use crate::exit::Exit;
+use crate::progress::Reading;
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
+use crate::transfer;
 
 /// Longest wait for the node. It counts the members of a collection before it sends the first.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -56,8 +58,10 @@ pub fn run(args: &ExportArgs) -> Exit {
     let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
         download(&mut client, args.server.as_deref(), out)?;
         let file = &mut **out.get_mut();
+        let size = file.stream_position()?;
         file.rewind()?;
-        summarize(file, args.server.is_some()).context("the export is not kept")
+        let input = Reading::start("checking", file, Some(size));
+        summarize(input, args.server.is_some()).context("the export is not kept")
     })?;
     let [keys, libraries] = [keys, libraries].map(grouped);
     let file = args.file.display();
@@ -74,14 +78,15 @@ fn download(
     server: Option<&str>,
     out: &mut BufWriter<&mut dyn File>,
 ) -> anyhow::Result<()> {
+    let keys = transfer::expected_keys(client)?;
     let mut options = vec!["REPLCONF", "capa", "eof", "rdb-only", "1"];
     options.extend(server.into_iter().flat_map(|name| ["rdb-for", name]));
     if let Some(error) = client.call(&options)?.error() {
         bail!("the node refuses the export: {error}");
     }
     client.send(&["SYNC"])?;
-    let mut file = client.snapshot().context("the node refuses the export")?;
-    io::copy(&mut file, out).map_err(|error| {
+    let file = client.snapshot().context("the node refuses the export")?;
+    transfer::receive(file, out, keys).map_err(|error| {
         anyhow!(
             "the export broke off: {error}. The node has ended, or its tables changed faster than \
              the file was written; its log says which. Try again, over a faster connection"
@@ -91,8 +96,8 @@ fn download(
 }
 
 /// Reads the whole file. Unless it is for one server, fails at data from which some do not start.
-fn summarize(file: &mut dyn File, is_for_one: bool) -> anyhow::Result<Summary> {
-    let mut file = Reader::open(BufReader::with_capacity(1 << 16, file))?;
+fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<Summary> {
+    let mut file = Reader::open(BufReader::with_capacity(1 << 16, input))?;
     let mut summary = Summary::default();
     while let Some(entry) = file.next_entry()? {
         match entry {

@@ -24,6 +24,7 @@ pub mod laws;
 pub mod manual;
 pub mod members;
 pub mod misuse;
+mod progress;
 pub mod recover;
 pub mod secret;
 pub mod serve;
@@ -32,6 +33,7 @@ pub mod tables;
 pub mod terminal;
 mod text;
 pub mod top;
+mod transfer;
 pub mod upgrade;
 pub mod verify;
 

@@ -1,5 +1,6 @@
 //! The one way to stdout and stderr. Everything that is printed is escaped here, so that no key,
 //! value or name from elsewhere can forge a line or send an escape sequence to the terminal.
+//! Only the module `progress` also writes to stdout, and it escapes by [`printable`].
 
 use std::fmt::{self, Display, Write as _};
 use std::io::{self, IsTerminal, Write as _};
@@ -159,12 +160,6 @@ impl Page {
     /// Prints the page in the place of everything on the screen. Clearing it first would flicker.
     pub fn fill_screen(&self) {
         write(format!("\x1b[H{}\x1b[J\n", self.text.replace('\n', "\x1b[K\n")));
-    }
-
-    /// Prints the page in the place of the last `lines` lines.
-    pub fn replace_lines(&self, lines: usize) {
-        let up = if lines == 0 { String::new() } else { format!("\x1b[{lines}A") };
-        write(format!("{up}\r\x1b[J{}", self.text));
     }
 }
 

@@ -190,6 +190,15 @@ impl<'a> Piece<'a> {
         is_valid.then_some((piece, rest))
     }
 
+    /// Returns the number of records in the piece: one for a string, and one for each member.
+    pub fn records(&self) -> usize {
+        match &self.content {
+            Content::Missing => 0,
+            Content::String(_) => 1,
+            Content::Members(_, items) => items.len(),
+        }
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector takes any size");
     }

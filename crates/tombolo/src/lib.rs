@@ -94,6 +94,7 @@ pub mod testing {
 #[cfg(feature = "raw")]
 pub mod raw {
     pub use crate::backup::capture::TableCapture;
+    pub use crate::backup::tally::Tally;
     pub use crate::clock::cluster_time;
     pub use crate::memory::Account;
     pub use crate::model::record::RawRecord;

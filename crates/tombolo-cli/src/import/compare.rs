@@ -10,13 +10,14 @@ use tombolo_redis::rdb::{Entry, Item, StreamItem};
 
 use super::deadlines::TOLERANCE;
 use super::key::{Dump, Key, Visit, is_numbered};
-use super::progress::{say, show};
 use super::replies::{self, accepted};
 use super::source::Source;
 use super::survey::{self, title};
 use super::target::{BATCH, Target};
 use crate::client::Batch;
+use crate::progress::{Progress, Unit, say};
 use crate::text::grouped;
+use crate::transfer::keys_in;
 
 /// Number of keys that are compared at once.
 const AT_ONCE: usize = 256;
@@ -141,7 +142,7 @@ impl<'a> Comparison<'a> {
 
     /// Returns true if the cluster has the content of the file.
     pub(super) fn with_file(mut self, file: &File) -> anyhow::Result<bool> {
-        let (mut reader, _) = survey::open(file)?;
+        let mut reader = survey::open(file, "comparing")?;
         let mut libraries = Vec::new();
         let mut page: Vec<(Key, Digest)> = Vec::new();
         while let Some(entry) = reader.next_entry()? {
@@ -163,6 +164,7 @@ impl<'a> Comparison<'a> {
             }
         }
         self.report_all(page)?;
+        drop(reader);
         self.each_unseen(|this, keys| {
             this.report_all(keys.into_iter().map(|key| (key, Digest::default())).collect())
         })?;
@@ -177,16 +179,20 @@ impl<'a> Comparison<'a> {
             suspects.extend(this.differing(keys.into_iter().zip(theirs).collect())?);
             anyhow::Ok(())
         };
-        for database in replies::databases(&source.call(&["INFO", "keyspace"])?) {
+        let keyspace = source.call(&["INFO", "keyspace"])?;
+        let progress = Progress::start("comparing", Unit::Keys, keys_in(&keyspace));
+        for database in replies::databases(&keyspace) {
             let mut cursor = Some("0".to_owned());
             while let Some(at) = cursor {
                 let (mut keys, next) = source.scan(database, &at)?;
                 // A scan may return a key twice.
                 keys.retain(|key| self.seen.insert(hash_of(key)));
+                progress.advance(keys.len() as u64);
                 look(&mut self, source, keys)?;
                 cursor = next;
             }
         }
+        drop(progress);
         self.each_unseen(|this, keys| look(this, source, keys))?;
         self.look_again(source, suspects)?;
         // Servers before Redis 7 have no functions.
@@ -233,7 +239,6 @@ impl<'a> Comparison<'a> {
 
     /// Returns those of the source's keys that differ in the cluster.
     fn differing(&mut self, theirs: Vec<(Key, Digest)>) -> anyhow::Result<Vec<Differing>> {
-        show(|| format!("comparing: {} keys", grouped(self.seen.len() as u64)));
         let mut own = Vec::new();
         for keys in theirs.chunk_by(|(a, _), (b, _)| a.database == b.database) {
             let database = keys[0].0.database;
@@ -270,11 +275,14 @@ impl<'a> Comparison<'a> {
         if self.merges {
             return Ok(());
         }
-        for database in replies::databases(&self.target.call(0, &["INFO", "keyspace"])?) {
+        let keyspace = self.target.call(0, &["INFO", "keyspace"])?;
+        let progress = Progress::start("scanning", Unit::Keys, keys_in(&keyspace));
+        for database in replies::databases(&keyspace) {
             let mut cursor = Some("0".to_owned());
             while let Some(at) = cursor {
                 let page = self.target.call(database, &["SCAN", &at, "COUNT", "256"])?;
                 let (mut keys, next) = replies::page(&page, database)?;
+                progress.advance(keys.len() as u64);
                 keys.retain(|key| self.seen.insert(hash_of(key)));
                 if !keys.is_empty() {
                     visit(self, keys)?;

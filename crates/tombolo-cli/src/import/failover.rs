@@ -8,10 +8,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-use super::progress::say;
 use super::replies;
 use super::source::Source;
 use crate::client::Reply;
+use crate::progress::say;
 
 /// Time between two looks at the source.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -16,11 +16,11 @@ use super::feed::{self, Offsets, Step};
 use super::link::{self, Snapshot};
 use super::load;
 use super::marks::Marks;
-use super::progress::{say, show};
 use super::replay::{NeedsSnapshot, Replay};
 use super::source::Source;
 use super::target::{BATCH, Target};
 use crate::interrupt::Interrupt;
+use crate::progress::{self, Line, say};
 use crate::text::{bytes, grouped, measured};
 
 /// Longest wait for a write, after which the other duties get their turn.
@@ -29,6 +29,8 @@ const TICK: Duration = Duration::from_millis(20);
 const IN_STEP: Duration = Duration::from_millis(250);
 /// Time without progress after which the end waits no longer for a source that does not answer.
 const STALL: Duration = Duration::from_secs(5);
+/// Time between two looks at the state.
+const SHOW_EVERY: Duration = Duration::from_secs(1);
 
 const NOT_DONE: &str = "do not move the clients, and send CLIENT UNPAUSE if the source is paused";
 
@@ -75,8 +77,9 @@ pub(super) fn run(
         let steps = feed::start(writes, survey.selected, &offsets);
         let start = offsets.applied.load(Relaxed);
         let replay = Replay::new(source, target, args.merge, deadlines, survey.left_out, start);
+        let shown = Shown { line: Line::plain(), at: Instant::now(), standing: String::new() };
         let mut follower =
-            Follower { replay, steps, held: None, offsets, marks, failover, writes: 0 };
+            Follower { replay, steps, held: None, offsets, marks, failover, writes: 0, shown };
         let end = follower.run(&snapshots, interrupt.insert(signals));
         let losses = follower.replay.losses.len();
         let count = grouped(follower.writes);
@@ -117,6 +120,28 @@ struct Follower<'a> {
     failover: &'a mut FailoverWatch,
     /// The number of writes that were applied.
     writes: u64,
+    shown: Shown,
+}
+
+/// The state, as the operator has last seen it.
+struct Shown {
+    line: Line,
+    at: Instant,
+    /// The first words of the state, such as `in step`.
+    standing: String,
+}
+
+impl Shown {
+    /// Redraws the state on a terminal. A log only gets a new standing, which scripts wait for.
+    fn update(&mut self, state: &str) {
+        self.at = Instant::now();
+        self.line.show(state);
+        let standing = state.split([':', ';']).next().unwrap_or_default();
+        if standing != self.standing && !progress::is_shown() {
+            say(state);
+        }
+        self.standing = standing.to_owned();
+    }
 }
 
 impl Follower<'_> {
@@ -173,7 +198,10 @@ impl Follower<'_> {
         self.marks.advance(self.replay.offset);
         self.replay.time = self.marks.time;
         let danger = if self.failover.is_safe() { "" } else { "; see the last warning" };
-        show(|| self.state() + danger);
+        if self.shown.at.elapsed() >= SHOW_EVERY {
+            let state = self.state() + danger;
+            self.shown.update(&state);
+        }
         if self.marks.is_answered
             && let Err(error) = self.replay.fetch()
         {

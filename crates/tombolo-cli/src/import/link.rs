@@ -1,7 +1,7 @@
 //! The connection on which the import is a replica of the source.
 
 use std::fs::File;
-use std::io::{self, Read, Write as _};
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 
 use super::feed::Offsets;
-use super::progress::{say, show};
 use super::source::{ANSWERS_WITHIN, Address};
 use super::spool::{self, NoRoom};
 use crate::client::{Client, Reply};
-use crate::text::bytes;
+use crate::progress::say;
+use crate::transfer::{self, Broken};
 
 /// Longest delay of an acknowledgement.
 const TICK: Duration = Duration::from_millis(10);
@@ -82,6 +82,7 @@ impl Link {
         if self.history.is_none() {
             say("waiting for the snapshot of the source");
         }
+        let keys = transfer::expected_keys(&mut client)?;
         let answer = match client.call(&["PSYNC", &id, &offset])? {
             Reply::Simple(answer) => answer,
             refusal => bail!(
@@ -90,7 +91,9 @@ impl Link {
             ),
         };
         let history = match (&answer.split(' ').collect::<Vec<_>>()[..], &mut self.history) {
-            (["FULLRESYNC", id, offset, ..], _) => self.begin(&mut client, id, offset.parse()?)?,
+            (["FULLRESYNC", id, offset, ..], _) => {
+                self.begin(&mut client, id, offset.parse()?, keys)?
+            }
             (["CONTINUE", new_id @ ..], Some(history)) => {
                 // After a failover the same history has another name.
                 history.id = new_id.first().map_or(id, |id| (*id).to_owned());
@@ -108,8 +111,9 @@ impl Link {
         client: &mut Client,
         id: &str,
         offset: u64,
+        keys: Option<u64>,
     ) -> anyhow::Result<&mut History> {
-        let file = download(client).context("the snapshot of the source has not arrived")?;
+        let file = download(client, keys).context("the snapshot of the source has not arrived")?;
         let (writer, writes) = spool::pipe();
         let offsets = Arc::new(Offsets::default());
         offsets.received.store(offset, Relaxed);
@@ -121,19 +125,12 @@ impl Link {
     }
 }
 
-fn download(client: &mut Client) -> anyhow::Result<File> {
+fn download(client: &mut Client, keys: Option<u64>) -> anyhow::Result<File> {
     let mut file = tempfile::tempfile().map_err(NoRoom)?;
-    let mut input = client.snapshot()?;
-    let mut buffer = vec![0; 1 << 16];
-    let mut total = 0;
-    loop {
-        let count = input.read(&mut buffer)?;
-        if count == 0 {
-            return Ok(file);
-        }
-        file.write_all(&buffer[..count]).map_err(NoRoom)?;
-        total += count as u64;
-        show(|| format!("receiving the snapshot: {}", bytes(total)));
+    match transfer::receive(client.snapshot()?, &mut file, keys) {
+        Ok(()) => Ok(file),
+        Err(Broken::Input(error)) => Err(error.into()),
+        Err(Broken::Output(error)) => Err(NoRoom(error).into()),
     }
 }
 

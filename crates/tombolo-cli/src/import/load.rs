@@ -8,12 +8,12 @@ use tombolo_redis::rdb::{Entry, Item, Type};
 use super::args::ImportArgs;
 use super::deadlines::Deadlines;
 use super::key::{Key, Visit, is_numbered};
-use super::progress::{say, show};
 use super::replies::{self, accepted};
 use super::survey::{self, Survey};
 use super::target::Target;
 use super::writer::Writer;
 use crate::client::Batch;
+use crate::progress::say;
 use crate::text::{bytes, grouped};
 
 /// Number of things that cannot be carried which a real run lists.
@@ -51,13 +51,12 @@ pub(super) fn write(
         accepted(target.insist(0, &load)?).with_context(refused)?;
     }
     let now = target.now()?;
-    let (mut reader, share) = survey::open(file)?;
+    let mut reader = survey::open(file, "writing")?;
     let mut writer = Writer::new(target);
     let mut written = 0;
     let mut expired = 0;
     let mut is_in_hash = false;
     while let Some(entry) = reader.next_entry()? {
-        show(|| format!("writing: {} %, {} keys", share(reader.position()), grouped(written)));
         match entry {
             Entry::Key(found) => {
                 let key = Key { database: found.database, name: found.name };

@@ -14,7 +14,6 @@ mod key;
 mod link;
 mod load;
 mod marks;
-mod progress;
 mod replay;
 mod replies;
 mod source;
@@ -34,8 +33,8 @@ pub use args::ImportArgs;
 
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
+use crate::progress::say;
 use compare::Comparison;
-use progress::say;
 use source::{Address, Source};
 use spool::NoRoom;
 use target::Target;

@@ -15,11 +15,11 @@ use super::deadlines::{Deadlines, Window};
 use super::feed::Step;
 use super::key::{Dump, Key, is_numbered};
 use super::load;
-use super::progress::say;
 use super::source::Source;
 use super::target::Target;
 use super::writer::Writer;
 use crate::client::{Batch, Reply};
+use crate::progress::say;
 
 /// Number of keys that are fetched in one transaction of the source.
 const FETCHED_AT_ONCE: usize = 256;

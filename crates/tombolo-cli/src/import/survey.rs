@@ -9,17 +9,16 @@ use tombolo_redis::lua::Library;
 use tombolo_redis::rdb::{Entry, Reader, Type};
 
 use super::key::{KEY_MEMORY, Key, is_numbered, memory_of, size_of};
-use super::progress::{say, show};
+use crate::progress::{Reading, say};
 use crate::text::{bytes, grouped};
 
-type FileReader<'f> = Reader<BufReader<&'f File>>;
+type FileReader<'f> = Reader<BufReader<Reading<&'f File>>>;
 
-/// Begins to read an RDB file. Returns the reader, and a function that gives its share in per cent.
-pub(super) fn open(mut file: &File) -> anyhow::Result<(FileReader<'_>, impl Fn(u64) -> u64)> {
-    let size = file.metadata()?.len();
+/// Begins to read an RDB file. The progress is shown as `doing`, until the reader is dropped.
+pub(super) fn open<'f>(mut file: &'f File, doing: &'static str) -> anyhow::Result<FileReader<'f>> {
     file.rewind()?;
-    let reader = Reader::open(BufReader::with_capacity(1 << 18, file))?;
-    Ok((reader, move |position| position * 100 / size.max(1)))
+    let input = Reading::start(doing, file, Some(file.metadata()?.len()));
+    Ok(Reader::open(BufReader::with_capacity(1 << 18, input))?)
 }
 
 /// The content of a file that is whole.
@@ -47,11 +46,10 @@ pub(super) struct Survey {
 impl Survey {
     /// Reads the whole file. `now` is the time in milliseconds since the Unix epoch.
     pub(super) fn of(file: &File, now: u64) -> anyhow::Result<Survey> {
-        let (mut reader, share) = open(file)?;
+        let mut reader = open(file, "checking")?;
         let mut survey = Survey::default();
         let mut last_type = None;
         while let Some(entry) = reader.next_entry()? {
-            show(|| format!("checking: {} %", share(reader.position())));
             match entry {
                 Entry::Aux { name, value } if name == b"repl-stream-db" => {
                     survey.selected = String::from_utf8_lossy(&value).parse().unwrap_or(0);
@@ -96,11 +94,7 @@ impl Survey {
         Ok(survey)
     }
 
-    fn check_value(
-        &mut self,
-        key: Key,
-        reader: &mut Reader<BufReader<&File>>,
-    ) -> anyhow::Result<()> {
+    fn check_value(&mut self, key: Key, reader: &mut FileReader<'_>) -> anyhow::Result<()> {
         let mut size = key.name.len();
         let mut memory = KEY_MEMORY + key.name.len();
         let mut refusal = None;

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 
-use super::progress::say;
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
+use crate::progress::say;
 
 /// Longest wait for an answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);

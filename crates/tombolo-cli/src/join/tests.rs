@@ -2,7 +2,7 @@ use std::time::Duration;
 use tombolo::status::{HeldStatus, PreviewStatus, ProgressStatus, TableStatus};
 use tombolo::{Declaration, Merge, Policy, Status};
 
-use super::progress::{is_complete, lines};
+use super::progress::{is_complete, rows};
 use super::rehearsal::render;
 use crate::fixtures::at;
 
@@ -70,7 +70,7 @@ island
 }
 
 #[test]
-fn the_first_sync_of_a_table_is_shown_with_a_bar_and_a_time() {
+fn the_first_sync_of_a_table_is_shown_with_its_share_and_a_time() {
     let progress = ProgressStatus {
         expected: 100_000,
         received: 41_200,
@@ -82,21 +82,17 @@ fn the_first_sync_of_a_table_is_shown_with_a_bar_and_a_time() {
     let waiting = TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") };
     let view = view(vec![waiting, filling, table("a")]);
     assert!(!is_complete(&view));
-    assert_eq!(
-        lines(&view, true),
-        [
-            "a        [########################]  complete, 1,200 records",
-            "big      [#########...............]  41 %, 41,200 of 100,000 records from n2, \
-             about 3 s to go",
-            "waiting  [........................]  waits for n3",
-        ]
-    );
-    assert_eq!(lines(&view, false)[0], "a        complete, 1,200 records");
+    let expected = [
+        (100, "a        complete, 1,200 records"),
+        (41, "big      41 %, 41,200 of 100,000 records from n2, about 3 s to go"),
+        (0, "waiting  waits for n3"),
+    ];
+    assert_eq!(rows(&view), expected.map(|(share, text)| (share, text.to_owned())));
 }
 
 #[test]
 fn no_table_is_not_complete() {
     let view = view(vec![]);
-    assert_eq!(lines(&view, false), ["n1: no table is there yet"]);
+    assert_eq!(rows(&view), [(0, "n1: no table is there yet".to_owned())]);
     assert!(!is_complete(&view));
 }

@@ -7,6 +7,7 @@ use tombolo_server::http::view::{DigestPartView, DigestView, SumView};
 
 use super::nodes::Peer;
 use crate::client::{ApiError, STATUS_WITHIN, escaped};
+use crate::progress::Progress;
 use crate::status::held;
 
 /// Time limit of the search for the first different key. Each part that differs costs every node a
@@ -63,15 +64,26 @@ pub(super) struct Round<'a> {
 type Sums<'a> = (&'a BTreeMap<String, u64>, &'a [String]);
 
 impl<'a> Round<'a> {
-    pub(super) fn take(nodes: &'a [Peer], table: &'a str) -> Round<'a> {
+    pub(super) fn take(nodes: &'a [Peer], table: &'a str, progress: &Progress) -> Round<'a> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         // All nodes use the same moment, so that each leaves out the same records.
-        Round::take_lasting(nodes, table, (now + LASTING).as_millis())
+        let lasting = (now + LASTING).as_millis();
+        Round::take_lasting(nodes, table, lasting, |node| progress.advance(node.records(table)))
     }
 
-    fn take_lasting(nodes: &'a [Peer], table: &'a str, lasting: u128) -> Round<'a> {
+    /// Calls `answered` after each node.
+    fn take_lasting(
+        nodes: &'a [Peer],
+        table: &'a str,
+        lasting: u128,
+        answered: impl Fn(&Peer),
+    ) -> Round<'a> {
         let path = format!("digest?table={}&lasting={lasting}", escaped(table));
-        let digests = nodes.iter().map(|node| node.api.get(&path)).collect();
+        let mut digests = Vec::new();
+        for node in nodes {
+            digests.push(node.api.get(&path));
+            answered(node);
+        }
         Round { nodes, table, lasting, digests }
     }
 
@@ -134,7 +146,7 @@ impl<'a> Round<'a> {
         }
         // A second round of digests shows if the tables were written during the search. The
         // difference may then be a write in transit.
-        if Round::take_lasting(self.nodes, self.table, self.lasting).sums() != self.sums() {
+        if Round::take_lasting(self.nodes, self.table, self.lasting, |_| {}).sums() != self.sums() {
             let why = vec!["it was written while the first difference was looked for".to_owned()];
             return Finding::NotComparable { why };
         }

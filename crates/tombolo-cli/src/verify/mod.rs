@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use crate::args::VerifyArgs;
 use crate::client::ApiError;
 use crate::exit::{Exit, status_of};
+use crate::progress::{Progress, Unit};
 use crate::terminal::{Page, print_json, wants_colours};
 use compare::{Finding, Round};
 use nodes::{Found, Peer};
@@ -82,8 +83,11 @@ pub(crate) fn verify(
         let began = Instant::now();
         // The first round after the deadline is the last one, and explains what it finds.
         let last = began >= deadline;
+        let records = |name: &String| nodes.iter().map(|node| node.records(name)).sum::<u64>();
+        let total: u64 = open.iter().map(records).sum();
+        let progress = Progress::start("comparing", Unit::Records, Some(total));
         for name in std::mem::take(&mut open) {
-            match look(&nodes, &name, last) {
+            match look(&nodes, &name, last, &progress) {
                 Some(finding) => drop(findings.insert(name, finding)),
                 None => drop(open.insert(name)),
             }
@@ -102,8 +106,8 @@ pub(crate) fn verify(
 }
 
 /// Compares a table. Returns `None` if it is not equal and there is time for another attempt.
-fn look(nodes: &[Peer], table: &str, last: bool) -> Option<Finding> {
-    let round = Round::take(nodes, table);
+fn look(nodes: &[Peer], table: &str, last: bool, progress: &Progress) -> Option<Finding> {
+    let round = Round::take(nodes, table, progress);
     match round.finding() {
         equal @ Finding::Equal { .. } => Some(equal),
         _ => last.then(|| round.explained()),

@@ -13,6 +13,15 @@ const GUESS_PATIENCE: Duration = Duration::from_secs(2);
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) api: Api,
+    /// The number of records in each table, when the node was found.
+    sizes: BTreeMap<String, u64>,
+}
+
+impl Peer {
+    /// The number of records that a digest of `table` reads.
+    pub(super) fn records(&self, table: &str) -> u64 {
+        self.sizes.get(table).copied().unwrap_or(0)
+    }
 }
 
 /// The nodes of the cluster and their tables.
@@ -63,6 +72,7 @@ pub(super) fn find(addresses: &[String]) -> Result<Found, ApiError> {
     let peer = |(address, view): &(String, Status)| Peer {
         name: view.name.clone(),
         api: Api::new(address),
+        sizes: view.tables.iter().map(|it| (it.name.clone(), it.records as u64)).collect(),
     };
     let mut nodes: Vec<Peer> = asked.iter().map(peer).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));

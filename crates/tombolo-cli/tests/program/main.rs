@@ -17,6 +17,7 @@ mod membership;
 mod operate;
 mod overload;
 mod pauses;
+mod progress;
 mod ready;
 mod revoking;
 mod serve;

@@ -29,6 +29,8 @@ mod format;
 mod report;
 mod restore;
 mod save;
+#[cfg(feature = "raw")]
+pub(crate) mod tally;
 mod target;
 
 pub use crate::snapshot::Damage;

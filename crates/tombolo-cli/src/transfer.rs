@@ -1,0 +1,97 @@
+//! Receiving the RDB file that a server sends after SYNC, for an export or an import.
+//!
+//! A server that writes the file while it sends it cannot tell its length. So the progress counts
+//! the keys that pass, beside the number that the server has told before.
+
+use std::io::{self, BufReader, Read, Write};
+
+use tombolo_redis::rdb::{Entry, Reader};
+
+use crate::client::{Client, Reply};
+use crate::progress::{self, Progress, Reading, Unit};
+
+/// The side on which a transfer has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Broken {
+    #[error(transparent)]
+    Input(io::Error),
+    #[error(transparent)]
+    Output(io::Error),
+}
+
+/// The keys of all databases, by the reply to INFO. `None` for a refusal.
+pub(crate) fn keys_in(info: &Reply) -> Option<u64> {
+    let keys = |line: &str| line.split_once(":keys=")?.1.split(',').next()?.parse::<u64>().ok();
+    Some(str::from_utf8(info.bytes()?).ok()?.lines().filter_map(keys).fold(0, u64::saturating_add))
+}
+
+/// Asks a server for the number of its keys, if there is a progress to show.
+pub(crate) fn expected_keys(client: &mut Client) -> io::Result<Option<u64>> {
+    if !progress::is_shown() {
+        return Ok(None);
+    }
+    Ok(keys_in(&client.call(&["INFO", "keyspace"])?))
+}
+
+/// Copies all of `input` to `out`, whatever it holds. `keys` is from [`expected_keys`].
+pub(crate) fn receive(
+    input: impl Read,
+    out: &mut dyn Write,
+    keys: Option<u64>,
+) -> Result<(), Broken> {
+    let mut tee = Tee { input, out, failure: None };
+    if keys.is_some() {
+        // Damage only ends the counting. The check of the whole file reports it.
+        let _ = count_keys(&mut tee, &Progress::start("receiving", Unit::Keys, keys));
+    }
+    let mut rest = Reading::start("receiving", &mut tee, None);
+    io::copy(&mut rest, &mut io::sink()).map_err(Broken::Input)?;
+    tee.failure.map_or(Ok(()), Err)
+}
+
+fn count_keys(input: impl Read, progress: &Progress) -> anyhow::Result<()> {
+    let mut reader = Reader::open(BufReader::with_capacity(1 << 16, input))?;
+    while let Some(entry) = reader.next_entry()? {
+        progress.advance(u64::from(matches!(entry, Entry::Key(_))));
+    }
+    Ok(())
+}
+
+/// Writes to `out` all that is read. A failure looks like the end of the input, and is kept.
+struct Tee<'a, R> {
+    input: R,
+    out: &'a mut dyn Write,
+    failure: Option<Broken>,
+}
+
+impl<R: Read> Read for Tee<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.failure.is_none() {
+            match self.input.read(buffer) {
+                Ok(count) => match self.out.write_all(&buffer[..count]) {
+                    Ok(()) => return Ok(count),
+                    Err(error) => self.failure = Some(Broken::Output(error)),
+                },
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => self.failure = Some(Broken::Input(error)),
+            }
+        }
+        Ok(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counting_keys_changes_no_byte_and_hides_no_failure() {
+        let mut damaged = b"REDIS0011\x00\x01k\x01v".to_vec();
+        damaged.resize(100_000, 0xEE);
+        let mut copy = Vec::new();
+        receive(&damaged[..], &mut copy, Some(1)).unwrap();
+        assert!(copy == damaged);
+        let mut small = io::Cursor::new([0_u8; 8]);
+        assert!(matches!(receive(&damaged[..], &mut small, Some(1)), Err(Broken::Output(_))));
+    }
+}
