@@ -1,6 +1,6 @@
 # Three nodes: docker compose -f ops/docker/compose.yaml up
 # Redis clients: 7379, 7389 and 7399. Dashboards: http://localhost:7380, 7390 and 7400.
-# The user is `default`, and the password `tombolo` unless TOMBOLO_PASSWORD is set.
+# The user is `default`, and the password `only-for-trying-out` unless TOMBOLO_PASSWORD is set.
 # Each node keeps its data in a volume, until `docker compose down --volumes`.
 name: tombolo
 
@@ -21,9 +21,11 @@ x-settings: &settings
   TOMBOLO_LISTEN: 0.0.0.0:7381
   # The most that is lost if all nodes are killed. Raise it for more than some megabytes of data.
   TOMBOLO_SNAPSHOT_EVERY: 1s
-  # Change both before others can reach these ports.
+  # Only this machine reaches the ports below. Before others do, use TLS instead of this line, and
+  # change the secret and the password.
+  TOMBOLO_PRIVATE_NETWORK: "true"
   TOMBOLO_SECRET: ${TOMBOLO_SECRET:-only for trying out}
-  TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-tombolo}
+  TOMBOLO_PASSWORD: ${TOMBOLO_PASSWORD:-only-for-trying-out}
 
 services:
   node-1:

@@ -127,6 +127,8 @@ spec:
               valueFrom: {secretKeyRef: {name: tombolo, key: secret}}
             - name: TOMBOLO_PASSWORD
               valueFrom: {secretKeyRef: {name: tombolo, key: password}}
+            # The Services have no address outside of the Kubernetes cluster.
+            - {name: TOMBOLO_PRIVATE_NETWORK, value: "true"}
           volumeMounts:
             - {name: data, mountPath: /data}
           # The node answers once it has loaded its files, which may take 15 minutes.

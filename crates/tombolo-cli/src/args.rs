@@ -128,9 +128,10 @@ pub enum Command {
     Secret,
     /// Makes certificates for nodes, which show them to clients and to each other.
     Certs(CertsArgs),
-    /// Says who may do what at the ports of a configuration, and what is weak. Exit status: 0
-    /// nothing is weak, 1 something is, 2 `serve` would refuse the configuration. Without any
-    /// setting it checks /etc/tombolo/tombolo.toml, if that exists.
+    /// Names the weaknesses of a configuration, and the risks of its cluster if the node runs.
+    /// Without any setting it checks /etc/tombolo/tombolo.toml, if that exists. With --http alone
+    /// it only asks that node. Exit status: 0 nothing was found, 1 something was, 2 `serve` would
+    /// refuse the configuration, or that node does not answer.
     Check(Box<ServeArgs>),
     /// Backs up the tables of a running node into a file.
     Backup(AtNode<BackupArgs>),

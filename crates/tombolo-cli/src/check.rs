@@ -1,4 +1,4 @@
-//! `tombolo check`: access to the ports of a configuration, and its weaknesses.
+//! `tombolo check`: the weaknesses of a configuration, and the risks of its running cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -6,10 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+use serde::Deserialize;
+use tombolo::status::{Risk, Verdict};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
+use crate::client::{Api, ApiError, STATUS_WITHIN};
 use crate::config::{Config, Sources};
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
@@ -25,6 +28,9 @@ const PACKAGED: &str = "/etc/tombolo/tombolo.toml";
 
 /// Runs `tombolo check`.
 pub fn run(args: &ServeArgs) -> Exit {
+    if let Some(address) = args.settings.http_alone().filter(|_| args.config.is_none()) {
+        return Ok(status_of(print_risks(&Api::new(address))? == 0));
+    }
     let given = Sources::of_process(None, &args.settings);
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
     let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
@@ -58,7 +64,48 @@ pub fn run(args: &ServeArgs) -> Exit {
     for weakness in &weak {
         print_line(format!("weak: {weakness}"));
     }
-    Ok(status_of(weak.is_empty()))
+    // A configuration is also checked before its node starts.
+    let risks = print_risks(&Api::new(&config.http.to_string())).unwrap_or_else(|error| {
+        print_line(format!("only the settings were checked, not the cluster: {error}"));
+        0
+    });
+    Ok(status_of(weak.is_empty() && risks == 0))
+}
+
+/// The part of a node's status that is shown.
+#[derive(Deserialize)]
+struct Report {
+    name: String,
+    cluster: String,
+    version: String,
+    verdict: Verdict,
+    /// `None` from a release that knows no risks.
+    risks: Option<Vec<Risk>>,
+}
+
+/// Prints the risks that a node names, and returns their number.
+fn print_risks(api: &Api) -> Result<usize, ApiError> {
+    let report: Report = api.parsed(&api.status_text(STATUS_WITHIN)?)?;
+    let Report { name, cluster, version, verdict, risks } = report;
+    let risks = risks.ok_or_else(|| {
+        ApiError::NoNode(format!(
+            "{name} runs Tombolo {version}, which names no risks. Ask a node of this release"
+        ))
+    })?;
+    if verdict == Verdict::Joining {
+        print_line(format!("{name} has not joined its cluster: check again when it has"));
+    }
+    let found = match risks.len() {
+        0 => "no known risk".to_owned(),
+        1 => "1 risk".to_owned(),
+        count => format!("{count} risks"),
+    };
+    print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
+    for risk in &risks {
+        print_line(format!("risk: {}", risk.danger));
+        print_line(format!("      {}", risk.remedy));
+    }
+    Ok(risks.len())
 }
 
 /// Reads the ACL file.
@@ -176,9 +223,10 @@ pub fn weaknesses(config: &Config) -> Vec<String> {
         "--plain-links: whoever can change the traffic between nodes can write any record",
     );
     note(
-        clients && config.tls_cert.is_none(),
+        clients && config.tls_cert.is_none() && !config.private_network,
         "passwords and data of clients on other machines pass unencrypted: set --tls-cert and \
-         --tls-key (`tombolo certs` makes them)",
+         --tls-key (`tombolo certs` makes them), or --private-network if nobody else can read \
+         their network",
     );
     note(
         is_outside(config.http) && config.drills,

@@ -18,6 +18,7 @@ mod latencies;
 mod memory;
 mod node;
 mod offset;
+mod risk;
 mod strict;
 mod table;
 
@@ -32,6 +33,7 @@ pub use node::{
     Verdict,
 };
 pub use offset::ClockOffset;
+pub use risk::Risk;
 pub use strict::{StrictMember, StrictStatus};
 pub use table::{
     Convergence, HeldStatus, LedgerStatus, PauseStatus, PreviewStatus, ProgressStatus,

@@ -103,6 +103,9 @@ pub struct Status {
     pub memory: MemoryStatus,
     /// Certificates that the node presents to peers and clients.
     pub certificates: Vec<CertificateStatus>,
+    /// Risks of the cluster's set-up. The HTTP interface adds those of the clients' commands.
+    #[serde(default)]
+    pub risks: Vec<crate::Risk>,
 }
 
 /// State of a cluster.

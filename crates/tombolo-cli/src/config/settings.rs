@@ -150,6 +150,10 @@ settings! {
     /// Private key of that certificate.
     "tls-key" tls_key: Option<PathBuf> = FILE;
 
+    /// States that nobody else can read the network of the clients. The lack of TLS is then no
+    /// weakness for `tombolo check` and the log. Nothing else changes.
+    "private-network" private_network: bool = TRUTH, default "false";
+
     /// Serves other machines without a password, and links with nodes without a secret. Only for
     /// networks that are closed to everybody else.
     "insecure" insecure: bool = TRUTH, default "false";

@@ -30,6 +30,11 @@ impl fmt::Debug for Flags {
 }
 
 impl Flags {
+    /// Returns the value of `--http`, if that is the only flag.
+    pub fn http_alone(&self) -> Option<&str> {
+        self.0.get("http").filter(|_| self.0.len() == 1)?.last().map(String::as_str)
+    }
+
     /// Takes secrets out of the process list: the process executes itself again, with these flags
     /// as environment variables, which other users cannot read. Returns if there is nothing to
     /// hide, or if that fails.

@@ -187,6 +187,16 @@ async function seeFigures(page, redis) {
   await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());
 }
 
+async function seeRisks(page, redis) {
+  await redis.call("SELECT", "0");
+  await redis.set("lock:report", "worker-1", "PX", 30_000, "NX");
+  const list = page.getByRole("region", { name: "Risks" });
+  await list.getByText("used locks in the table default").waitFor();
+  const { risks } = await (await fetch(`${home}api/v1/status`)).json();
+  const texts = risks.map(({ danger, remedy }) => `${danger} ${remedy}`);
+  assert.deepEqual(await list.getByRole("listitem").allInnerTexts(), texts);
+}
+
 // Makes the page get one real event again and again. Returns that event, for the caller to change.
 async function repeatEvent(page) {
   const event = await page.evaluate(async () => {
@@ -316,6 +326,7 @@ async function main() {
   await pageEditAndDelete(page, redis[0]);
   await browseTyped(page);
   await seeFigures(page, redis[0]);
+  await seeRisks(page, redis[1]);
   await seeStrictTables(browser, problems);
   await seeSites(browser, problems);
   const phone = { viewport: { width: 390, height: 780 }, colorScheme: "dark" };

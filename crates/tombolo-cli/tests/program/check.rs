@@ -1,21 +1,31 @@
-//! `tombolo check` on credentials that others could get.
+//! `tombolo check` on credentials that others could get, and on running clusters.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Command;
 
-use crate::common::tombolo;
+use crate::common::{Node, Process, addresses, free_ports, tombolo, wait_until_whole};
 
 const WORD: &str = "a-word-that-is-long-enough";
 
+/// Returns the exit status and the output of a command.
+fn run(command: &mut Command) -> (i32, String) {
+    let output = command.output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
+}
+
 /// Returns the weaknesses that `tombolo check` finds with these flags, in `folder`.
 fn weaknesses(folder: &Path, flags: &[&str]) -> Vec<String> {
-    let output = tombolo().current_dir(folder).arg("check").args(flags).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
+    // No node is at this port, so that none adds its risks.
+    let check = ["check", "--http", "127.0.0.1:1"];
+    let (code, text) = run(tombolo().current_dir(folder).args(check).args(flags));
+    assert!(text.contains("only the settings were checked"), "{text}");
     assert!(!text.contains(WORD), "{text}");
     let weak = text.lines().filter_map(|line| line.strip_prefix("weak: "));
     let weak: Vec<_> = weak.map(str::to_owned).collect();
-    assert_eq!(output.status.code(), Some(i32::from(!weak.is_empty())), "{text}");
+    assert_eq!(code, i32::from(!weak.is_empty()), "{text}");
     weak
 }
 
@@ -58,14 +68,13 @@ fn private_files_that_others_can_read_are_named() {
 #[test]
 fn secrets_leave_the_process_list_and_stay_in_force() {
     let other = format!("--secret=other-{WORD}");
-    let one =
-        crate::common::Node::start("n1", &["--secret", WORD, &other, "--password", "hunter2"]);
+    let one = Node::start("n1", &["--secret", WORD, &other, "--password", "hunter2"]);
     one.wait_until_ready();
     let listed = one.process.command_line();
     assert!(listed.contains("n1") && !listed.contains(WORD) && !listed.contains("hunter2"));
     assert!(format!("{:?}", one.call(&["get", "a"])).contains("NOAUTH"));
-    let two = crate::common::Node::start("n2", &[&other, "--join", &one.cluster()]);
-    crate::common::wait_until_whole(&[one, two]);
+    let two = Node::start("n2", &[&other, "--join", &one.cluster()]);
+    wait_until_whole(&[one, two]);
 }
 
 #[test]
@@ -82,4 +91,94 @@ fn a_configuration_with_which_no_node_starts_is_an_error_that_shows_no_key() {
         assert_eq!(output.status.code(), Some(2), "{flags:?}");
         assert!(!String::from_utf8_lossy(&output.stderr).contains(WORD));
     }
+}
+
+#[test]
+fn the_risks_of_a_running_node_are_printed_with_their_remedies() {
+    let node = Node::start("n1", &[]);
+    node.wait_until_ready();
+    let (code, text) = run(tombolo().args(["check", "--http", &node.http()]));
+    let [risk] = <[_; 1]>::try_from(node.status().unwrap().risks).unwrap();
+    assert!(risk.danger.contains("All data is lost") && risk.remedy.contains("--data-dir"));
+    let lines = format!("1 risk\nrisk: {}\n      {}\n", risk.danger, risk.remedy);
+    assert!(code == 1 && text.ends_with(&lines), "{text}");
+    let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
+    assert!(code == 1 && text.contains("Redis clients on") && text.ends_with(&lines), "{text}");
+    assert_eq!(run(tombolo().args(["check", "--http", "localhost:1"])).0, 2);
+}
+
+#[track_caller]
+fn passes(check: &mut Command) {
+    let (code, text) = run(check);
+    assert!(code == 0 && text.ends_with("no known risk\n"), "{text}");
+}
+
+#[test]
+fn the_package_passes_as_it_comes() {
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("data");
+    let shipped = include_str!("../../../../ops/debian/tombolo.toml");
+    let file = folder.path().join("tombolo.toml");
+    fs::write(&file, shipped.replace("/var/lib/tombolo", data.to_str().unwrap())).unwrap();
+    let config = ["--config", file.to_str().unwrap()];
+    let node = Node::start("n1", &config);
+    node.wait_until_ready();
+    passes(tombolo().arg("check").args(config).args(addresses(node.ports)));
+}
+
+/// Starts three nodes with the variables of the image and the `given` ones, and checks the first.
+/// Only the values that name a place are replaced.
+fn containers_pass<'a>(given: impl Iterator<Item = (&'a str, &'a str)>) {
+    let image = include_str!("../../../../ops/docker/Dockerfile");
+    let of_image = image.lines().find_map(|line| line.strip_prefix("ENV ")).unwrap();
+    let mut shipped: BTreeMap<&str, &str> = BTreeMap::new();
+    shipped.extend(of_image.split(' ').filter_map(|it| it.split_once('=')));
+    shipped.extend(given);
+    let folder = tempfile::tempdir().unwrap();
+    let ports = [(); 3].map(|()| free_ports(3));
+    let peers = ports.map(|port| format!("127.0.0.1:{}", port + 2));
+    let list = folder.path().join("peers");
+    fs::write(&list, peers.join("\n") + "\n").unwrap();
+    let command = |word: &str, at: usize| {
+        let mut command = tombolo();
+        for (&name, &value) in &shipped {
+            let here = match name {
+                "TOMBOLO_RESP" => value.replace("7379", &ports[at].to_string()),
+                "TOMBOLO_HTTP" => value.replace("7380", &(ports[at] + 1).to_string()),
+                "TOMBOLO_LISTEN" => value.replace("7381", &(ports[at] + 2).to_string()),
+                "TOMBOLO_ADVERTISE" => peers[at].clone(),
+                "TOMBOLO_JOIN" => peers.join(","),
+                "TOMBOLO_DISCOVERY" => format!("file:{}", list.display()),
+                "TOMBOLO_DATA_DIR" => format!("{}/{at}", folder.path().display()),
+                "TOMBOLO_ZONE" => value.replace("$(REGION)", "").replace("$(ZONE)", ""),
+                _ => value.to_owned(),
+            };
+            command.env(name, here);
+        }
+        command.env("TOMBOLO_NAME", format!("n{at}")).arg(word);
+        command
+    };
+    let start = |at| Node { process: Process::start(command("serve", at)), ports: ports[at] };
+    let nodes = [0, 1, 2].map(start);
+    wait_until_whole(&nodes);
+    passes(&mut command("check", 0));
+}
+
+#[test]
+fn the_compose_file_passes_as_it_comes() {
+    let lines = include_str!("../../../../ops/docker/compose.yaml").lines().map(str::trim);
+    containers_pass(lines.filter(|line| line.starts_with("TOMBOLO_")).map(|line| {
+        let (name, value) = line.split_once(": ").unwrap();
+        let default = value.split_once(":-").map_or(value, |(_, default)| default);
+        (name, default.trim_matches(['"', '}']))
+    }));
+}
+
+#[test]
+fn the_manifest_of_the_chart_passes_as_it_comes() {
+    let lines = include_str!("../../../../ops/kubernetes/tombolo.yaml").lines();
+    let pairs = lines.filter_map(|it| it.trim().strip_prefix("- {name: ")?.split_once(", value: "));
+    let variables = pairs.map(|(name, value)| (name, value.trim_matches(['"', '}'])));
+    let secrets = [("TOMBOLO_SECRET", WORD), ("TOMBOLO_PASSWORD", "another-word-for-clients")];
+    containers_pass(variables.chain(secrets));
 }

@@ -32,10 +32,6 @@ export function remarks(live: Live): Remark[] {
       `${Math.round((100 * used) / limit)} % of the memory is in use. At 100 % writes are refused.`,
     );
   }
-  const present = status.members.filter((member) => member.state !== "left");
-  if (present.some((member) => (member.protocol_max ?? 0) > status.level)) {
-    say("An upgrade is unfinished. Once all nodes run the new release: tombolo upgrade finish.");
-  }
   if (status.rehearsing) say("A drill keeps tables apart from nodes that come back.", "#/drills");
   const all = [...tables.values()];
   const waiting = all.filter((table) => table.ledger.undecided > 0);

@@ -37,6 +37,18 @@ export function Cluster({ live }: { live: Live }) {
           <Facts live={live} />
         </div>
       </div>
+      {live.status.risks.length > 0 && (
+        <section class="remarks" aria-label="Risks">
+          <h2>Risks</h2>
+          <ul>
+            {live.status.risks.map(({ danger, remedy }) => (
+              <li>
+                {danger} <strong>{remedy}</strong>
+              </li>
+            ))}
+          </ul>
+        </section>
+      )}
       <section>
         <h2>Nodes</h2>
         <Members live={live} />

@@ -10,7 +10,6 @@ export interface Member {
   linked_to: string[];
   is_self: boolean;
   release: string | null;
-  protocol_max: number | null;
 }
 
 export interface Link {
@@ -40,7 +39,6 @@ export interface Status {
   name: string;
   cluster: string;
   version: string;
-  level: number;
   address: string;
   started: number;
   now: number;
@@ -63,6 +61,7 @@ export interface Status {
   freshness: { members: { node: string; reachable: boolean; age_ms: number | null }[] };
   snapshots: { dir: string; error: string | null; saved_until: number | null } | null;
   memory: { used: number; limit: number | null };
+  risks: { name: string; danger: string; remedy: string }[];
 }
 
 export interface Standing {

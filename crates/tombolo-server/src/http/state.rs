@@ -12,6 +12,7 @@ use super::scrapes::Scrapes;
 use super::settings::{Access, Settings};
 use crate::resp::acl::Users;
 use crate::resp::commands::TABLE;
+use crate::resp::uses;
 
 /// State shared by all handlers.
 pub(super) struct ApiState {
@@ -57,12 +58,13 @@ impl ApiState {
         })
     }
 
-    /// Returns the node's status, including the TLS certificate that is presented to clients.
+    /// Returns the node's status, with the certificate for clients and the risks of their commands.
     pub(super) fn status(&self) -> Status {
         let mut status = self.node.status();
         if let Some(tls) = &self.settings.tls {
             status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
         }
+        status.risks.extend(uses::risks(&self.node));
         status
     }
 }

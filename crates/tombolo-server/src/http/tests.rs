@@ -5,8 +5,8 @@ use tombolo::status::{
     DiscoveryStatus, DownReason, Evidence, FaultStatus, Freshness, HeldStatus, Latencies,
     LedgerStatus, LinkStatus, LongTask, MemberFreshness, MemberState, MemberStatus, MemoryStatus,
     NodeDown, PathStatus, PauseStatus, PeerTables, PreviewStatus, ProgressStatus, Reach, Refusal,
-    SiteStatus, SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot, TableStatus,
-    Verdict,
+    Risk, SiteStatus, SnapshotStatus, StrictMember, StrictStatus, SyncStatus, TableSnapshot,
+    TableStatus, Verdict,
 };
 use tombolo::{Declaration, Kind, Status};
 
@@ -297,6 +297,7 @@ fn full_status() -> Status {
         tables: [("T".to_owned(), build!(TableSnapshot { at: at(1), bytes: 2 }))].into(),
     }));
     status.strict = Some(strict());
+    status.risks = vec![Risk { name: "n".into(), danger: "d".into(), remedy: "r".into() }];
     fill_discovery(&mut status);
     for member in &mut status.members {
         member.evidence = Evidence::Silence;

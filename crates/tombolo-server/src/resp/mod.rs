@@ -33,6 +33,7 @@ pub(crate) mod shared;
 mod sources;
 pub(crate) mod statistics;
 mod tuning;
+pub(crate) mod uses;
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -171,13 +172,13 @@ async fn listen(
         tokio::select! {
             _ = seconds.tick() => {
                 shared.counters.end_second(&mut totals);
+                shared.uses.end_second();
                 shared.notifier.refresh();
                 shared.notifier.trim_caches();
                 shared.waiters.expire(tombolo::raw::cluster_time());
                 shared.peak_memory();
                 shared.notifier.invalidate_unserved();
-                // Users can be changed on any node, and idle connections do not notice that by
-                // themselves.
+                // Users can be changed on any node, and idle connections do not notice that.
                 let latest = shared.users.refresh();
                 if latest != generation {
                     generation = latest;

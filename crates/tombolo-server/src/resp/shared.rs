@@ -26,6 +26,7 @@ use super::sentinel::Sentinel;
 use super::settings::Settings;
 use super::statistics::Statistics;
 use super::tuning::Tuning;
+use super::uses::Uses;
 use crate::databases::DEFAULT_TABLE;
 use crate::time::unix_millis;
 
@@ -57,6 +58,7 @@ pub(crate) struct Shared {
     peak_memory: AtomicU64,
     pub(crate) notifier: Arc<Notifier>,
     pub(crate) statistics: Statistics,
+    pub(crate) uses: Uses,
     pub(crate) users: Users,
     pub(crate) tuning: Tuning,
     pub(crate) client_pause: ClientPause,
@@ -177,6 +179,7 @@ impl Shared {
             peak_memory: AtomicU64::new(0),
 
             statistics: Statistics::new(commands),
+            uses: Uses::new(commands),
             users,
             tuning: Tuning::default(),
             client_pause: ClientPause::default(),

@@ -27,6 +27,7 @@ mod pubsub;
 mod resp;
 mod resp_crowd;
 mod revoking;
+mod risks;
 mod routes;
 mod scanning;
 mod scripting;

@@ -91,6 +91,7 @@ impl NodeBuilder {
         if self.is_open() {
             return Err(StartError::Open(self.listen));
         }
+        let lacks_expect = !self.discovery.is_empty() && self.begin.expect.is_none();
         let (backends, expected) = self.backends()?;
         let name = self.name.take().unwrap_or_else(|| default_name(&address));
         check_name(&name)?;
@@ -109,7 +110,7 @@ impl NodeBuilder {
         };
         let logged_names = found.as_ref().map(Found::logged_names).unwrap_or_default();
         let (predecessor, id) = next_process(name, found.as_ref(), self.started_after);
-        let local = self.local(runtime, id, clusters, address, level).await?;
+        let local = self.local(runtime, id, clusters, address, level, lacks_expect).await?;
         let setup = self.setup(local, predecessor, expected, past);
         let (engine, orders) = Engine::new(setup, runtime.clone());
         // Load before the tasks start, because nothing else may write to a table while it loads.
@@ -204,6 +205,7 @@ impl NodeBuilder {
         clusters: Vec<String>,
         address: String,
         level: Option<u16>,
+        lacks_expect: bool,
     ) -> Result<Local, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
         let stretch = move || given.iter().map(Secret::stretched).collect();
@@ -228,6 +230,8 @@ impl NodeBuilder {
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
                 functions: self.functions.names().iter().map(|it| Profile::number_of(it)).collect(),
+                has_data_dir: Some(self.data_dir.is_some()),
+                lacks_expect,
             },
             clusters,
             address,

@@ -15,6 +15,10 @@ pub(crate) struct Profile {
     pub(crate) can_keep_log: bool,
     /// Hashes of the names of the resolvers that the node has for all tables.
     pub(crate) functions: Vec<u32>,
+    /// True if the node has a data directory. `None` for a node of level 15.
+    pub(crate) has_data_dir: Option<bool>,
+    /// True if the node has a discovery back-end, and no [`expect`](crate::NodeBuilder::expect).
+    pub(crate) lacks_expect: bool,
 }
 
 impl Profile {

@@ -304,12 +304,14 @@ impl Node {
     /// Returns the present status of this node, the cluster and the tables.
     pub fn status(&self) -> Status {
         let strict = self.handle.strict.status();
-        report::of(
+        let mut status = report::of(
             self.engine(),
             strict,
             (self.missing(), self.lacks_majority()),
             self.snapshots.as_deref(),
-        )
+        );
+        status.risks = report::risks::of(&status, &self.engine().membership().profiles());
+        status
     }
 
     /// Returns the part of the [status](Node::status) that concerns snapshots, at less cost. `None`

@@ -5,6 +5,7 @@ mod fragments;
 mod members;
 mod paths;
 pub(crate) mod readiness;
+pub(crate) mod risks;
 mod sites;
 mod verdict;
 
@@ -34,6 +35,11 @@ use tombolo_status::{
 struct Names(BTreeMap<Incarnation, String>);
 
 impl Names {
+    fn of(members: &[Known]) -> Names {
+        let ids = members.iter().map(|known| &known.member.id);
+        Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
+    }
+
     fn name(&self, incarnation: Incarnation) -> String {
         // Only the newest process of a name is a member; older ones are known only by their id in
         // `seen`.
@@ -59,8 +65,7 @@ pub(crate) fn of(
         let joined = node.join_state() == JoinState::Joined;
         (all, node.link_views(), table_views(engine, &node), leader, node.is_rehearsing(), joined)
     };
-    let ids = known.iter().map(|known| &known.member.id);
-    let names = Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect());
+    let names = Names::of(&known);
     let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
@@ -112,6 +117,7 @@ pub(crate) fn of(
         snapshots: snapshots.map(Keeper::status),
         memory,
         certificates: security::certificates(engine.admission().local()),
+        risks: Vec::new(),
     }
 }
 

@@ -125,6 +125,9 @@ spec:
             {{- if .Values.tlsSecretName }}
             - {name: TOMBOLO_TLS_CERT, value: /tls/tls.crt}
             - {name: TOMBOLO_TLS_KEY, value: /tls/tls.key}
+            {{- else if not (hasKey .Values.settings "private-network") }}
+            # The Services have no address outside of the Kubernetes cluster.
+            - {name: TOMBOLO_PRIVATE_NETWORK, value: "true"}
             {{- end }}
             {{- range $key, $value := .Values.settings }}
             - {name: TOMBOLO_{{ $key | upper | replace "-" "_" }}, value: {{ quote $value }}}

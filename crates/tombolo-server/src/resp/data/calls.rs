@@ -217,11 +217,16 @@ fn take_further_notes(session: &mut Session, notes: &mut Notes) {
         let words = Words::of(called.words.iter().map(Vec::as_slice), None);
         shared.monitors.show(called.database, &"lua", &words);
     }
+    let mut found = None;
     for (name, calls) in &notes.ran {
         // A leader of another version may know more commands.
         if let Some(spec) = shared.commands.named(name.as_bytes()) {
             shared.statistics.ran_in_script(spec.number, *calls);
+            found = found.or(shared.uses.shown_in_script(spec));
         }
+    }
+    if let Some(found) = found {
+        session.report_use(found);
     }
     session.outbox.extend(notes.messages.drain(..), session.writes.place_of_current());
 }

@@ -115,9 +115,13 @@ pub(crate) fn count(session: &mut Session, args: Args<'_>, is_last: bool) {
     }
 }
 
-/// Shows a command to the clients that monitor this node.
+/// Looks for signs of locks and queues in a command that has passed its checks, and shows it to the
+/// clients that monitor this node.
 #[inline]
-pub(super) fn show_to_monitors(session: &Session, spec: &Spec, args: Args<'_>) {
+pub(super) fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
+    if let Some(found) = session.shared.uses.shown_by(spec, args) {
+        session.report_use(found);
+    }
     let monitors = &session.shared.monitors;
     // As in Redis, administrative commands are hidden, because they may contain secrets.
     if monitors.are_there() && !spec.has(ADMIN) {

@@ -15,7 +15,7 @@ use tombolo_redis::spec::{AT_ONCE, READ, Route, Spec, WRITE};
 use tombolo_redis::{Call, Header, Notes, spec};
 
 use super::checks::{begins_long, is_client_paused};
-use super::ending::{Step, conclude, received, show_to_monitors};
+use super::ending::{Step, conclude, observe, received};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
@@ -306,7 +306,7 @@ impl Pipeline {
         let start = reply.begin(usize::MAX);
         if place > 0 {
             received(session, Some(spec));
-            show_to_monitors(session, spec, args);
+            observe(session, spec, args);
             if session.queue.is_some() && !spec.has(AT_ONCE) {
                 let queued = queue(session, Ok(spec), args, reply);
                 return conclude(session, queued, start, reply);

@@ -6,7 +6,7 @@ use tombolo_redis::spec::{AT_ONCE, Group, READ, Route, Spec, WRITE};
 use tombolo_redis::{Header, Manners, spec};
 
 use super::checks::{begins_long, check, is_client_paused, is_table_paused, reads_strict_table};
-use super::ending::{Step, conclude, received, show_to_monitors};
+use super::ending::{Step, conclude, observe, received};
 use super::queueing::{begin_transaction, queue};
 use crate::resp::commands::row::{Run, boxed};
 use crate::resp::commands::{row_of, run_of};
@@ -56,7 +56,7 @@ fn first_attempt(
         check(session, spec, args, reply.protocol).map(|()| spec)
     });
     if let Ok(spec) = checked {
-        show_to_monitors(session, spec, args);
+        observe(session, spec, args);
     }
     if session.queue.is_some() && !checked.as_ref().is_ok_and(|spec| spec.has(AT_ONCE)) {
         return queue(session, checked, args, reply);

@@ -29,6 +29,7 @@ use crate::resp::export;
 use crate::resp::failure::{dropped, typed};
 use crate::resp::sentinel::Sentinel;
 use crate::resp::shared::Shared;
+use crate::resp::uses::Use;
 
 /// Memory of an idle connection, in bytes. Its account changes in steps of this size.
 const IDLE: usize = 4_096;
@@ -53,6 +54,8 @@ pub(crate) struct Session {
     has_keys: bool,
     /// The number of the table in [`Manners`].
     table_number: u64,
+    /// The second in which each [`Use`] of the table was last reported, or 0.
+    reported: [u64; 2],
     /// The ticket of the current command, once it is about to wait for an element.
     pub(crate) ticket: Option<Ticket>,
     /// The clients that go before the current command.
@@ -107,6 +110,7 @@ impl Session {
             client,
             has_keys: has_keys(&table),
             table_number: Manners::number_of(table.name()),
+            reported: [0; 2],
             ticket: None,
             yields: Yields::ToAll,
             table,
@@ -320,11 +324,22 @@ impl Session {
         drop(details);
         self.has_keys = has_keys(&table);
         self.table_number = Manners::number_of(table.name());
+        self.reported = [0; 2];
         self.writes.selects_another();
         if let Some(tracking) = &mut self.tracking {
             tracking.follow(&table);
         }
         self.table = table;
+    }
+
+    /// Reports a use of the selected table unless that is strict, at most once a second.
+    pub(crate) fn report_use(&mut self, shown: Use) {
+        let uses = &self.shared.uses;
+        let second = uses.second();
+        let before = std::mem::replace(&mut self.reported[shown as usize], second);
+        if before != second && !self.table.is_strict() {
+            uses.report(&self.shared.node, self.table.name(), shown);
+        }
     }
 
     /// Refuses a selected table that is not open. If it was dropped and created again, selects the

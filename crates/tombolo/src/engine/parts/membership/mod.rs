@@ -105,6 +105,10 @@ impl Membership {
         self.profiles.lock().values().any(|it| it.functions.contains(&Profile::number_of(name)))
     }
 
+    pub(crate) fn profiles(&self) -> BTreeMap<String, Profile> {
+        self.profiles.lock().clone()
+    }
+
     pub(in crate::engine) fn set_profile(&self, name: &str, profile: Option<Profile>) {
         match &profile {
             Some(profile) => self.sites.lock().insert(name.to_owned(), profile.site().to_owned()),

@@ -1,0 +1,196 @@
+//! The risks of a cluster's set-up. Linked nodes have the same facts, and so name the same risks.
+
+use crate::mesh::profile::Profile;
+use crate::model::memory::mebibytes;
+use std::collections::BTreeMap;
+use tombolo_core::{MemberState, some_of};
+use tombolo_status::{Risk, Status};
+
+/// The profiles of the members that this node has been linked with, and its own, by name.
+type Profiles = BTreeMap<String, Profile>;
+
+/// A voter's name and zone.
+type Voter<'a> = (&'a str, Option<&'a str>);
+
+pub(crate) fn of(status: &Status, profiles: &Profiles) -> Vec<Risk> {
+    let voters = voters(status, profiles);
+    let found = [
+        no_data_dir(status, profiles),
+        two_voters(&voters),
+        one_zone(&voters, status.strict.as_ref().is_some_and(|group| group.founded)),
+        no_expect(status, profiles),
+        unequal_memory(status),
+        unfinished_upgrade(status),
+    ];
+    found.into_iter().flatten().collect()
+}
+
+fn risk(name: &str, danger: String, remedy: impl Into<String>) -> Risk {
+    Risk { name: name.to_owned(), danger, remedy: remedy.into() }
+}
+
+/// Returns the sorted names of the members that have not left, and whose profile is `wanted`.
+fn members_with(status: &Status, profiles: &Profiles, wanted: fn(&Profile) -> bool) -> Vec<String> {
+    let present = status.members.iter().filter(|member| member.state != MemberState::Left);
+    let found = present.filter(|member| profiles.get(&member.name).is_some_and(wanted));
+    let mut names: Vec<String> = found.map(|member| member.name.clone()).collect();
+    names.sort();
+    names
+}
+
+/// Returns the voters, sorted by name. Before the first strict table, these are the members that
+/// would vote, or none if that is not known yet.
+fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
+    if let Some(group) = status.strict.as_ref().filter(|group| group.founded) {
+        return group.voters().map(|voter| (voter.name.as_str(), voter.zone.as_deref())).collect();
+    }
+    if status.members.len() < status.discovery.expected {
+        return Vec::new();
+    }
+    let mut voters = Vec::new();
+    // A member that has left counts, because a restart begins so.
+    for member in &status.members {
+        let known = profiles.get(&member.name).filter(|profile| profile.has_data_dir.is_some());
+        let Some(profile) = known else { return Vec::new() };
+        if profile.can_keep_log {
+            voters.push((member.name.as_str(), profile.zone.as_deref()));
+        }
+    }
+    voters.sort_unstable();
+    voters
+}
+
+fn no_data_dir(status: &Status, profiles: &Profiles) -> Option<Risk> {
+    let lacking = members_with(status, profiles, |profile| profile.has_data_dir == Some(false));
+    if lacking.is_empty() {
+        return None;
+    }
+    let names = some_of(&lacking);
+    let danger = if lacking.len() == status.members.len() {
+        "No node has a data directory. All data is lost when all nodes stop, as in a power cut."
+            .to_owned()
+    } else {
+        format!(
+            "There is no data directory on {names}. Such a node loses its copy of the data when it \
+             stops, and cannot vote for strict tables."
+        )
+    };
+    Some(risk("no_data_dir", danger, format!("Restart {names} with --data-dir DIR.")))
+}
+
+fn two_voters(voters: &[Voter<'_>]) -> Option<Risk> {
+    let [(one, _), (other, _)] = voters else { return None };
+    let danger = format!(
+        "There are only two voters, {one} and {other}. While either is down, strict tables refuse \
+         every read and write."
+    );
+    Some(risk("two_voters", danger, "Add a third node with a data directory."))
+}
+
+fn one_zone(voters: &[Voter<'_>], is_founded: bool) -> Option<Risk> {
+    let all = voters.len();
+    let count = |zone: &str| voters.iter().filter(|voter| voter.1 == Some(zone)).count();
+    // A group chooses among more than two nodes, so only its choice shows a zone with half of them.
+    let least = if is_founded && all > 2 { all.div_ceil(2) } else { all.max(2) };
+    let zone = voters.iter().filter_map(|voter| voter.1).find(|zone| count(zone) >= least)?;
+    let danger = format!(
+        "The zone {zone} has {} of the {all} voters. While it is down, strict tables refuse every \
+         read and write. If its disks are lost, acknowledged writes can be lost too.",
+        count(zone)
+    );
+    Some(risk("one_zone", danger, "Run nodes with a data directory in three zones."))
+}
+
+fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
+    let lacking = members_with(status, profiles, |profile| profile.lacks_expect);
+    if lacking.is_empty() {
+        return None;
+    }
+    let names = some_of(&lacking);
+    let danger = format!(
+        "Discovery is used without --expect on {names}. Such a node begins a second cluster if it \
+         starts and finds no other. Its clients then miss data, and their writes can be lost when \
+         the clusters meet."
+    );
+    let remedy = format!("Restart {names} with --expect and the number of nodes.");
+    Some(risk("no_expect", danger, remedy))
+}
+
+fn unequal_memory(status: &Status) -> Option<Risk> {
+    let told = status.links.iter().filter(|link| link.memory_used.is_some());
+    let of_peers = told.map(|link| (link.memory_limit, &link.peer));
+    let of_all = of_peers.chain([(status.memory.limit, &status.name)]);
+    let limits = of_all.map(|(limit, name)| (limit.unwrap_or(u64::MAX), name));
+    let (least, small) = limits.clone().min()?;
+    let (most, large) = limits.max()?;
+    // Machines of one size differ a little in the memory that they report.
+    if least >= most - most / 20 {
+        return None;
+    }
+    let danger = format!(
+        "The memory limits differ: {small} has {}, and {large} has {}. Every node holds all data, \
+         so {small} fills up while {large} still accepts writes. The system may then kill {small}.",
+        mebibytes(least),
+        if most == u64::MAX { "none".to_owned() } else { mebibytes(most) }
+    );
+    let remedy = "Give all nodes the same --max-memory, as a size that fits the smallest machine.";
+    Some(risk("unequal_memory", danger, remedy))
+}
+
+fn unfinished_upgrade(status: &Status) -> Option<Risk> {
+    let highest = status.members.iter().filter_map(|member| member.protocol_max).max();
+    let goal = highest.filter(|goal| *goal > status.level)?;
+    let older = status.members.iter().filter(|member| member.protocol_max != Some(goal));
+    let mut behind: Vec<String> = older.map(|member| member.name.clone()).collect();
+    behind.sort();
+    let danger = format!(
+        "The upgrade to protocol {goal} is not finished. Until it is, the new features are \
+         refused, and the next release cannot start."
+    );
+    let remedy = if behind.is_empty() {
+        "Run `tombolo upgrade finish`. No node can go back after that.".to_owned()
+    } else {
+        format!(
+            "Start {} with the new release, and run `tombolo upgrade finish`. Then check again: \
+             an older node may not tell its settings.",
+            some_of(&behind)
+        )
+    };
+    Some(risk("unfinished_upgrade", danger, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tombolo_status::MemberStatus;
+
+    /// Returns the risks of a cluster at `level`, given the highest protocol of each member. Those
+    /// of protocol 16 have a data directory.
+    fn risks(level: u16, protocols: [u16; 3]) -> Vec<Risk> {
+        let mut status = Status { level, ..Status::default() };
+        let mut profiles = Profiles::new();
+        for (name, protocol) in ["n1", "n2", "n3"].into_iter().zip(protocols) {
+            status.members.push(MemberStatus {
+                name: name.to_owned(),
+                state: MemberState::Up,
+                protocol_max: Some(protocol),
+                ..MemberStatus::default()
+            });
+            let new =
+                Profile { has_data_dir: Some(true), can_keep_log: true, ..Profile::default() };
+            let sent = if protocol == 16 { new.encode() } else { Vec::new() };
+            profiles.insert(name.to_owned(), Profile::decode(&sent));
+        }
+        of(&status, &profiles)
+    }
+
+    #[test]
+    fn an_upgrade_is_a_risk_until_it_is_finished_and_an_older_member_adds_no_other() {
+        let [mixed] = <[Risk; 1]>::try_from(risks(15, [16, 16, 15])).unwrap();
+        assert_eq!(mixed.name, "unfinished_upgrade");
+        assert!(mixed.remedy.starts_with("Start n3 with the new release"), "{mixed:?}");
+        let [upgraded] = <[Risk; 1]>::try_from(risks(15, [16; 3])).unwrap();
+        assert!(upgraded.remedy.starts_with("Run `tombolo upgrade finish`"), "{upgraded:?}");
+        assert!(risks(16, [16; 3]).is_empty());
+    }
+}
