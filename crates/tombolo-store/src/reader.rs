@@ -13,7 +13,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed};
 use std::sync::atomic::fence;
-use tombolo_core::{Cursor, EntryRef, Incarnation, Millis};
+use tombolo_core::{Cursor, EntryRef, Millis};
 use tombolo_data::encoding::{PartKey, RESERVED};
 
 /// Number of keys of a range that are looked up in parallel.
@@ -45,13 +45,6 @@ impl Reader {
     /// [`Newest`](crate::Newest). Reads in progress finish with the old view.
     pub fn set_view(&self, view: Arc<dyn View>) {
         self.records.lens.set_view(view);
-    }
-
-    /// Restricts readers to the entries of `owners`, a sorted list; `None` shows all entries. Reads
-    /// in progress finish with the old list.
-    pub fn show_owners(&self, owners: Option<Arc<[Incarnation]>>) {
-        debug_assert!(owners.as_ref().is_none_or(|owners| owners.is_sorted()));
-        self.records.lens.show_owners(owners);
     }
 
     /// The keys in their order. `None` if the table has no ordered index.

@@ -1,5 +1,6 @@
 //! Views of siblings, and hidden owners.
 
+use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -172,12 +173,14 @@ fn any_key_skips_keys_that_the_view_hides() {
     }
 }
 
+fn up(owners: &[u64]) -> Option<BTreeSet<Incarnation>> {
+    Some(owners.iter().copied().map(Incarnation).collect())
+}
+
 #[test]
 fn entries_of_hidden_owners_disappear_and_return_at_once() {
     let (mut store, reader) = Records::open(Order::Ordered, 0);
-    let other = reader.clone();
     add(&mut store, b"a", event(1, 1, Some(b"one")));
-    let up = |owners: &[u64]| Some(owners.iter().copied().map(Incarnation).collect());
     for (owners, shown) in [
         (None, Some(&b"one"[..])),
         (up(&[]), None),
@@ -185,9 +188,9 @@ fn entries_of_hidden_owners_disappear_and_return_at_once() {
         (up(&[2, 3]), None),
         (None, Some(b"one")),
     ] {
-        reader.show_owners(owners);
-        assert_shown(&other, shown);
-        assert_eq!(other.siblings(b"a", NOW).len(), usize::from(shown.is_some()));
+        store.show_owners(owners.as_ref());
+        assert_shown(&reader, shown);
+        assert_eq!(reader.siblings(b"a", NOW).len(), usize::from(shown.is_some()));
     }
 }
 
@@ -199,12 +202,12 @@ fn a_view_is_not_called_for_siblings_of_hidden_owners() {
     for origin in 1..=3u8 {
         add(&mut store, b"a", event(origin.into(), origin.into(), Some(&[origin])));
     }
-    reader.show_owners(Some([Incarnation(3)].into()));
+    store.show_owners(up(&[3]).as_ref());
     assert_shown(&reader, Some(&[3]));
     assert_eq!(view.calls.load(Ordering::Relaxed), 0);
-    reader.show_owners(Some([Incarnation(2), Incarnation(3)].into()));
+    store.show_owners(up(&[2, 3]).as_ref());
     assert_shown(&reader, Some(&[2]));
-    reader.show_owners(None);
+    store.show_owners(None);
     assert_shown(&reader, Some(&[1]));
 }
 
@@ -217,8 +220,8 @@ fn views_and_owners_change_beside_a_reader() {
         scope.spawn(|| {
             for round in 0..5_000 {
                 reader.set_view(Always::new(Shown::Sibling(round % 2)));
-                let owners = [Incarnation(1), Incarnation(2)];
-                reader.show_owners((round % 3 != 0).then(|| owners[..1 + round % 2].into()));
+                let owners = up(&[1, 2][..1 + round % 2]).filter(|_| round % 3 != 0);
+                store.show_owners(owners.as_ref());
             }
         });
         for _ in 0..20_000 {

@@ -4,11 +4,9 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
 use crate::table::RawTable;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::Kind;
-use tombolo_data::encoding::composite;
 use tombolo_data::{AtomicOp, Edit, Order, Transaction};
 
 /// Writes of one [`RawTable`] that are made together, in their order; from [`RawTable::batch`].
@@ -38,24 +36,20 @@ debug_as!(RawBatch, batch, table: batch.table.name(), len: batch.steps.len());
 enum Step {
     Put { key: Vec<u8>, value: Vec<u8>, expires: Option<SystemTime> },
     Delete { key: Vec<u8> },
-    Add { key: Vec<u8>, object: Vec<u8>, expires: Option<SystemTime> },
     DeleteObject { key: Vec<u8>, object: Vec<u8> },
 }
 
 impl Step {
     fn key(&self) -> &[u8] {
         match self {
-            Step::Put { key, .. }
-            | Step::Delete { key }
-            | Step::Add { key, .. }
-            | Step::DeleteObject { key, .. } => key,
+            Step::Put { key, .. } | Step::Delete { key } | Step::DeleteObject { key, .. } => key,
         }
     }
 
     fn size(&self) -> usize {
         let value = match self {
             Step::Put { value, .. } => value.len(),
-            Step::Add { object, .. } | Step::DeleteObject { object, .. } => object.len(),
+            Step::DeleteObject { object, .. } => object.len(),
             Step::Delete { .. } => 0,
         };
         self.key().len() + value
@@ -83,17 +77,6 @@ impl RawBatch {
         self
     }
 
-    /// Adds an insert of a bag object to the batch; see [`RawTable::insert_object`].
-    pub fn insert_object(
-        mut self,
-        key: &[u8],
-        object: &[u8],
-        expires: Option<SystemTime>,
-    ) -> RawBatch {
-        self.steps.push(Step::Add { key: key.to_vec(), object: object.to_vec(), expires });
-        self
-    }
-
     /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
     /// looked up when the batch is written.
     pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
@@ -111,7 +94,7 @@ impl RawBatch {
     /// [`RawTable::write`] instead.
     pub fn write(self) -> Result<Option<Receipt>, WriteError> {
         for step in &self.steps {
-            if let Step::Put { key, value, .. } | Step::Add { key, object: value, .. } = step {
+            if let Step::Put { key, value, .. } = step {
                 self.table.check_encoding(key, value)?;
             }
         }
@@ -145,9 +128,7 @@ impl RawBatch {
                 Ok(AtomicOp::new(&key[..], put))
             }
             Step::Delete { key } => Ok(AtomicOp::new(&key[..], Edit::Delete)),
-            Step::Add { .. } | Step::DeleteObject { .. } => {
-                Err(WriteError::Kind(self.table.kind()))
-            }
+            Step::DeleteObject { .. } => Err(WriteError::Kind(self.table.kind())),
         };
         self.steps.iter().map(operation).collect()
     }
@@ -155,8 +136,6 @@ impl RawBatch {
     /// Makes the writes of the batch in a transaction.
     fn fill(&self, transaction: &mut Transaction<'_>) -> Result<(), WriteError> {
         let table = &self.table;
-        // The composite keys of the objects that this batch has added to a bag.
-        let mut added = BTreeSet::new();
         for step in &self.steps {
             table.check(step.size())?;
             match step {
@@ -165,21 +144,11 @@ impl RawBatch {
                     transaction.put(key, value, *expires)?;
                 }
                 Step::Delete { key } if table.kind() == Kind::Bag => {
-                    let mut prefix = Vec::new();
-                    composite::prefix(&mut prefix, key);
-                    let own = added.range(prefix.clone()..);
-                    let own = own.take_while(|added: &&Vec<u8>| added.starts_with(&prefix));
-                    for composite in table.composites(key).iter().chain(own) {
+                    for composite in &table.composites(key) {
                         transaction.delete(composite)?;
                     }
                 }
                 Step::Delete { key } => drop(transaction.delete(key)?),
-                Step::Add { key, object, expires } => {
-                    table.must_be_bag()?;
-                    let (composite, value) = table.place(key, object);
-                    transaction.put(&composite, value, *expires)?;
-                    added.insert(composite);
-                }
                 Step::DeleteObject { key, object } => {
                     table.must_be_bag()?;
                     let (composite, value) = table.place(key, object);

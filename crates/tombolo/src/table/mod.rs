@@ -206,13 +206,6 @@ impl RawTable {
         }
     }
 
-    /// True if the table is synced with every node that is linked now.
-    pub fn is_complete(&self) -> bool {
-        let fragments = self.engine().views_of(&self.shared);
-        !self.is_withdrawn()
-            && fragments.iter().all(|view| view.writable && view.missing.is_empty())
-    }
-
     /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
     /// must not wait, because the table frees no memory meanwhile.
     pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {

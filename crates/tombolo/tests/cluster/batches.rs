@@ -170,7 +170,7 @@ async fn a_batch_above_the_memory_limit_of_a_peer_reaches_it_by_a_sync_once_it_h
 async fn a_batch_that_is_refused_changes_nothing() {
     let (_nodes, tables) = cluster(1).await;
     let table = &tables[0];
-    let wrong = table.batch().insert(b"a", b"", None).insert_object(b"b", b"object", None);
+    let wrong = table.batch().insert(b"a", b"", None).remove_object(b"b", b"object");
     assert_eq!(wrong.write(), Err(WriteError::Kind(Kind::Set)));
     assert!(table.is_empty());
     assert_eq!(table.batch().write(), Ok(None));
@@ -178,26 +178,20 @@ async fn a_batch_that_is_refused_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn objects_of_a_bag_come_and_go_together() {
+async fn objects_of_a_bag_go_together() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
     let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     let here = a.raw_table_with("bag", bag.clone()).await.unwrap();
     let there = b.raw_table_with("bag", bag).await.unwrap();
-    here.insert_object(b"k", b"old", None).unwrap();
-    let batch = here
-        .batch()
-        .insert_object(b"k", b"also old", None)
-        .remove(b"k")
-        .insert_object(b"k", b"new", None);
-    let batch = batch
-        .insert_object(b"l", b"one", None)
-        .remove_object(b"l", b"one")
-        .insert_object(b"l", b"two", None);
-    let receipt = batch.write().unwrap().unwrap();
+    for key in [b"k", b"l"] {
+        here.insert_object(key, b"one", None).unwrap();
+        here.insert_object(key, b"two", None).unwrap();
+    }
+    let receipt = here.batch().remove(b"k").remove_object(b"l", b"one").write().unwrap().unwrap();
     here.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
     for table in [&here, &there] {
-        assert_eq!(table.objects(b"k"), [b"new"]);
+        assert!(table.objects(b"k").is_empty());
         assert_eq!(table.objects(b"l"), [b"two"]);
     }
 }

@@ -92,12 +92,12 @@ async fn writers_of_all_nodes_make_one_table() {
         assert_eq!(known.as_deref(), Some(&b"v"[..]));
         until("every member has it", || table.converged().converged).await;
         // The writers may finish before the first sync with every peer.
-        until("it was synced with every peer", || table.is_complete()).await;
+        until("it was synced with every peer", || status(node).complete).await;
         let status = status(node);
         assert_eq!((status.records, status.writes), (1_200, 400));
         assert_eq!(status.fingerprint, table.fingerprint());
         assert_eq!(status.seen.iter().map(|(_, seen)| seen).sum::<u64>(), 1_200);
-        assert!(status.complete && status.writable && table.is_complete());
+        assert!(status.complete && status.writable);
         let names: Vec<_> = node.raw_tables().iter().map(|t| t.name().to_owned()).collect();
         assert_eq!(names, ["t", "x"]);
         assert_eq!(node.raw_table("x").unwrap().len(), 1_200);
