@@ -57,6 +57,8 @@ LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "
                     "taskiq (streams)", "FastStream (streams)", "Symfony Messenger"]
 STREAMS = ["RQ", "taskiq (streams)", "FastStream (streams)", "socket.io (streams)", "BullMQ",
            "Symfony Messenger"]
+# Words of the remarks on programs that work, but not through a split.
+WEAKNESSES = ["fails in the majority", "fails in the minority", "does not follow"]
 # Seconds for which a program's node is cut off: long enough for it to refuse a request.
 CUT_FOR = 3
 # Seconds within which a Sentinel notices that it has lost its majority.
@@ -385,12 +387,27 @@ def start_redis_sentinel(folder):
     return subprocess.Popen(["redis-server", path, "--sentinel"], stdout=subprocess.DEVNULL)
 
 
+def check(rows):
+    """Fails if a program does not work, or has a weakness that the page does not name."""
+    page = PAGE.read_text().splitlines()
+    worse = []
+    for language, name, _, result, remark in rows:
+        known = next((line for line in page if line.startswith(f"| {language} | {name} |")), "")
+        if result != "works" or any(it in remark and it not in known for it in WEAKNESSES):
+            worse.append(name)
+    if worse:
+        raise SystemExit(f"worse than docs/programs.md says: {', '.join(worse)}")
+    print(f"{len(rows)} programs work")
+
+
 def main():
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("names", nargs="*")
     options.add_argument("--binary", required=True)
     options.add_argument("--by-name", action="store_true",
                          help="connect to a name with three addresses, and not to HAProxy")
+    options.add_argument("--check", action="store_true",
+                         help="compare the results with docs/programs.md, and do not write it")
     options = options.parse_args()
     with tempfile.TemporaryDirectory(prefix="tombolo-programs-") as folder:
         redis = subprocess.Popen(["redis-server", "--port", str(REDIS[1]), "--bind", REDIS[0],
@@ -420,7 +437,9 @@ def main():
             for process in (sentinel, redis):
                 process.terminate()
                 process.wait()
-    if not options.names and not options.by_name:
+    if options.check:
+        check(rows)
+    elif not options.names and not options.by_name:
         table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
         head, rest = PAGE.read_text().split("|---|---|---|---|---|\n")
         end = rest[rest.index("\n\n"):]

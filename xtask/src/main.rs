@@ -14,7 +14,8 @@ usage: cargo xtask COMMAND
   simulate   run the core through random faults, or replay one seed with its trace
              with --nodes: the same for whole nodes, with their sockets and disks
   mutants    break the rules one at a time, and check that the simulator notices
-             with --nodes: the same for the library, Raft and the server";
+             with --nodes: the same for the library, Raft and the server
+             with --list: print their names; a part of a name chooses mutants";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -48,13 +48,17 @@ const WITH_STREAMS: [&str; 4] = ["--first", "2", "--every", "16"];
 /// Those that choose schedules with sites.
 const WITH_SITES: [&str; 4] = ["--first", "13", "--every", "13"];
 
-/// Runs all mutants, or those whose names contain one of `names`.
+/// Runs all mutants, or those whose names contain one of `names`. `--list` prints their names.
 pub fn run(names: &[String]) -> Result<ExitCode> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("xtask has a parent")?;
     if let [flag, names @ ..] = names
         && flag == "--nodes"
     {
         return nodes::run(root, names);
+    }
+    if names == ["--list"] {
+        mutants().for_each(|mutant| println!("{}", mutant.name));
+        return Ok(ExitCode::SUCCESS);
     }
     let chosen: Vec<&Mutant> = mutants().filter(|mutant| is_chosen(mutant.name, names)).collect();
     ensure!(!chosen.is_empty(), "no mutant is called that; their names are in xtask/src/mutants");

@@ -12,8 +12,12 @@ use std::process::{Command, ExitCode};
 /// Number of seeds within which the simulator must catch each fault.
 const SEEDS: &str = "1000";
 
-/// Runs all faults, or those whose names contain one of `names`.
+/// Runs all faults, or those whose names contain one of `names`. `--list` prints their names.
 pub(super) fn run(root: &Path, names: &[String]) -> Result<ExitCode> {
+    if names == ["--list"] {
+        PLANTED.iter().for_each(|fault| println!("{}", fault.name));
+        return Ok(ExitCode::SUCCESS);
+    }
     let chosen: Vec<_> = PLANTED.iter().filter(|fault| is_chosen(fault.name, names)).collect();
     ensure!(!chosen.is_empty(), "no fault is called that; their names are in xtask/src/mutants");
     let copy = root.join("target/planted");
