@@ -118,7 +118,10 @@ fn look_for(member: &MemberStatus, asked: &[(String, Status)]) -> Result<(String
             Ok((address, found))
         }
         Ok(found) => Err(format!("at {address} answers {}; {name_it}", found.name)),
-        Err(_) => Err(format!("no node answers at {address}; {name_it}")),
+        Err(_) => Err(format!(
+            "no node answers at {address}, or it wants --ca FILE or TOMBOLO_PASSWORD. If the \
+             address is wrong, {name_it}"
+        )),
     }
 }
 

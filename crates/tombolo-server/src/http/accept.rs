@@ -27,9 +27,11 @@ use tombolo_tls::Tls;
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const SPARE: usize = 16;
 
-/// Answer to a client on another machine that does not use TLS.
-const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 29\r\n\
-    connection: close\r\n\r\nuse https:// to this address\n";
+/// Answer to a client on another machine that does not use TLS. It is JSON like every refusal, so
+/// that `tombolo` shows its text.
+const NEEDS_TLS: &str = "HTTP/1.1 400 Bad Request\r\ncontent-length: 93\r\n\
+    connection: close\r\n\r\n{\"error\":\"this node takes only TLS from other machines: \
+    use https://, or tombolo --ca FILE\"}\n";
 
 /// Time limits of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
