@@ -98,6 +98,7 @@ class Nodes:
         page = (ROOT / "docs/failover.md").read_text()
         recipe = re.search(r"```haproxy\n(.*?)```", page, re.DOTALL)[1]
         recipe = recipe.replace("*:6379", "%s:%d" % BALANCER)
+        recipe = re.sub(r".*check-ssl.*\n", "", recipe)
         for node in range(3):
             at = f"{HOSTS[node]}:{RESP} check port {HTTP}"
             recipe = re.sub(rf"(server n{node + 1}) .*", rf"\1 {at}", recipe)
