@@ -171,7 +171,8 @@ impl Run {
         }
         let lock = |mut client: Client| async move {
             for number in 0..5 {
-                let (name, began) = (client.node.name(), now());
+                let name = client.node.name();
+                let began = now();
                 let taken = client.ask(&format!("SET lock:{name}:{number} me NX")).await;
                 if taken.is_err() || now() - began > limit {
                     let text = format!("{name} answers {taken:?} after {:?}", now() - began);
