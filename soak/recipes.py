@@ -63,7 +63,7 @@ def three_machines(folder):
     machines = {name: Shell(folder, address) for name, address in NODES.items()}
     nodes = []
     for name, address in NODES.items():
-        settings = quoted("cluster.md", "data-dir =") + quoted("sentinel.md", "sentinel =")
+        settings = quoted("cluster.md", "data-dir =") + quoted("failover.md", "sentinel =")
         settings = settings.replace("node-1", name).replace("/etc/tombolo", "certs")
         settings = settings.replace('advertise = "10.0.0.1', f'advertise = "{address}')
         (folder / f"{name}.toml").write_text(settings.replace("/var/lib/tombolo", name))
@@ -79,8 +79,8 @@ def three_machines(folder):
     move_from_redis(folder, operator)
     commands(plain, operator)
     # On a node's own machine, only the commands that ask other nodes need more.
-    machines["node-1"].run(quoted("cluster.md", "create carts"))
-    machines["node-1"].run(quoted("cluster.md", "cart:17 tent"))
+    machines["node-1"].run(quoted("splits.md", "create carts"))
+    machines["node-1"].run(quoted("splits.md", "cart:17 tent"))
     assert "--ca FILE" in machines["node-1"].run("tombolo verify || true")
     wait_for_prometheus()
     failover(plain, nodes[0])
@@ -138,14 +138,14 @@ def move_from_redis(folder, operator):
 def commands(plain, operator):
     """The commands that other pages show for a running cluster."""
     operator.run(quoted("backups.md", "tombolo backup"))
-    operator.run("redis-cli del before\n" + quoted("recovery.md", "tombolo restore"))
+    operator.run("redis-cli del before\n" + quoted("backups.md", "tombolo restore"))
     assert operator.run("redis-cli get before") == "1\n"
     operator.run(quoted("backups.md", "redis-cli --rdb dump.rdb"))
-    assert "equal" in operator.run(quoted("recovery.md", "tombolo verify"))
+    assert "equal" in operator.run(quoted("backups.md", "tombolo verify"))
     operator.run(quoted("upgrading.md", "upgrade finish"))
     strict = quoted("consistency.md", "TOMBOLO CREATE jobs").splitlines()[-1]
     assert operator.run(strict) == "OK\n"
-    assert operator.run(quoted("users.md", "SETUSER shop")).startswith("OK\nOK\n")
+    assert operator.run(quoted("security.md", "SETUSER shop")).startswith("OK\nOK\n")
     operator.run("redis-cli acl setuser report +tombolo")
     assert '"whole"' in plain.run(quoted("http.md", "curl --cacert"), PASSWORD="another one")
     for path in ("NODE:7380/ready?", "ca.pem https://NODE"):
@@ -153,14 +153,14 @@ def commands(plain, operator):
 
 
 def failover(shell, first_node):
-    """Every client of docs/failover.md and docs/sentinel.md goes on when its node is killed."""
+    """Every client of docs/failover.md goes on when its node is killed."""
     recipe = quoted("failover.md", "listen tombolo").replace("/etc/haproxy/", "")
     (shell.folder / "haproxy.cfg").write_text(recipe + "    option log-health-checks\n")
     balancer = shell.start("exec haproxy -db -f haproxy.cfg")
     authority = str(shell.folder / "ca.pem")
     url = quoted("failover.md", "rediss://").replace("PASSWORD", PASSWORD)
     sentinel = {"redis": redis, "password": PASSWORD}
-    exec(quoted("sentinel.md", "redis.Sentinel").replace("ca.pem", authority), sentinel)
+    exec(quoted("failover.md", "redis.Sentinel").replace("ca.pem", authority), sentinel)
     clients = [sentinel["client"], redis.from_url(url, ssl_ca_certs=authority),
                redis.Redis("localhost", password=PASSWORD, ssl=True, ssl_ca_certs=authority)]
     (shell.folder / "list.js").write_text(f"""

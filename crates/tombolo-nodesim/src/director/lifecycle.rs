@@ -1,4 +1,4 @@
-//! Nodes and disks that come and go, by the steps of `docs/nodes.md` and `docs/recovery.md`.
+//! Nodes and disks that come and go, by the steps of `docs/nodes.md` and `docs/backups.md`.
 //!
 //! Each function returns false if the cluster has no place for it now.
 

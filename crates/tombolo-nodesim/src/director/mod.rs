@@ -40,7 +40,7 @@ struct Director {
     /// True once a node has finished that upgrade. The others know it when the cluster is whole.
     is_finishing: bool,
     /// The most times that a link may have broken. From two on, writers do not wait for the peer
-    /// for a while, although the cluster is whole (`docs/failure-detection.md`).
+    /// for a while, although the cluster is whole (`docs/failures.md`).
     breaks: u32,
     /// The last time at which the cluster was found whole.
     was_whole: Duration,
