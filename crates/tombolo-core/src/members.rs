@@ -158,6 +158,13 @@ impl Members {
         self.others.values()
     }
 
+    /// The latest processes that said goodbye before this node heard of them, and that nobody has
+    /// forgotten. They count for nothing in the replication, but their nodes may start again.
+    pub fn departed(&self) -> impl Iterator<Item = Known> {
+        let departed = self.former.to_tell().filter(|member| member.left && !member.is_forgotten());
+        departed.map(|member| Known::new(member, MemberState::Left, self.me.since))
+    }
+
     /// Version of the member list, which grows with every change that peers must learn.
     pub fn version(&self) -> u64 {
         self.version
@@ -514,6 +521,10 @@ impl Members {
     pub fn forget(&mut self, name: &str) -> Result<(), AdminError> {
         if name == self.me.member.id.name {
             return Err(AdminError::OneSelf(name.into()));
+        }
+        if self.former.forget(name) {
+            self.version += 1;
+            return Ok(());
         }
         let Some(known) = self.others.get_mut(name) else {
             let known = self.others.keys().take(20).cloned().collect();

@@ -3,10 +3,36 @@
 
 use tombolo::raw::RawTable;
 use tombolo::{Consistency, Node, WriteError};
+use tombolo_data::TransactionError;
+use tombolo_redis::spec::{Done, Spec};
 
 use crate::databases::table_name;
 use crate::declare::PATIENCE;
 use crate::operate::OperationError;
+
+/// The commands on data that a leader of 0.2.0 does not know.
+const NEW_COMMANDS: [&str; 11] = [
+    "delifeq",
+    "digest",
+    "increx",
+    "msetex",
+    "tombolo|lease",
+    "tombolo|with",
+    "xackdel",
+    "xcfgset",
+    "xdelex",
+    "xidmprecord",
+    "xnack",
+];
+
+/// Refuses a command that the leader may not know, and would leave out of its transaction.
+#[inline]
+pub(crate) fn check_command(node: &Node, spec: &Spec) -> Done {
+    if may_lead_at_level_15(node) && NEW_COMMANDS.contains(&spec.name) {
+        return Err(TransactionError::NeedsUpgrade.into());
+    }
+    Ok(())
+}
 
 /// Returns true if the log creates the tables of this consistency, and gives them their numbers.
 /// Without level 15, that holds for all strict ones.

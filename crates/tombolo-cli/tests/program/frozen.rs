@@ -10,7 +10,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client};
 
-use crate::common::{Node, PATIENCE, tombolo, wait_until};
+use crate::common::{Node, PATIENCE, free_ports, tombolo, wait_until, wait_until_whole};
 
 /// The tables of a sample that hold keys of every type, with their declarations.
 const DATABASES: [&str; 3] = [
@@ -225,7 +225,8 @@ fn all_frozen_backups_are_restored() {
         succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
     };
     assert!(!folders.is_empty());
-    for folder in folders.values() {
+    let released = root().join(format!("release-{BEFORE_THE_HIGHEST}"));
+    for folder in folders.values().chain([&released]) {
         let file = folder.join("tables.backup");
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
@@ -242,6 +243,62 @@ fn all_frozen_backups_are_restored() {
         backup(&node, "backup", &fresh);
         let newest = folders.keys().last().unwrap();
         assert_eq!(fs::read(fresh).unwrap()[8..10], newest.to_le_bytes(), "run frozen/add");
+    }
+}
+
+#[test]
+fn a_cluster_starts_from_the_directories_of_the_last_release_and_finishes_its_upgrade() {
+    let folder = root().join(format!("release-{BEFORE_THE_HIGHEST}"));
+    let dir = unpack(&folder);
+    let ports = [(); 3].map(|()| free_ports(3));
+    let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
+    let nodes = [0, 1, 2].map(|at| {
+        let name = format!("n{}", at + 1);
+        let data = dir.path().join(&name);
+        Node::start_on(ports[at], &name, &["--data-dir", data.to_str().unwrap(), "--join", &join])
+    });
+    wait_until_whole(&nodes);
+    let api = Api::new(&nodes[2].http());
+    wait_until("the finish", || api.post("upgrade/finish", &json!({})).is_ok());
+    compare(&nodes[2], &folder);
+}
+
+/// Commands that need level 16, with the tables of the frozen data that they use.
+const OF_LEVEL_16: [(&str, &str); 13] = [
+    ("ordered", "TOMBOLO CREATE sites CONSISTENCY zonal"),
+    ("ordered", "TOMBOLO CREATE merged POLICY lua(seven)"),
+    ("version", "TOMBOLO LEASE GRANT 9000"),
+    ("version", "TOMBOLO WITH 5f0c19e2ab SET a b"),
+    ("ordered", "DELIFEQ string v"),
+    ("ordered", "DIGEST renewed"),
+    ("ordered", "INCREX counter"),
+    ("eventual", "MSETEX 1 a b"),
+    ("strict", "XCFGSET stream IDMP-DURATION 9"),
+    ("strict", "XIDMPRECORD stream producer message 3-1"),
+    ("strict", "XNACK stream g FAIL IDS 1 3-1"),
+    ("strict", "XACKDEL stream g IDS 1 2-1"),
+    ("strict", "XDELEX stream IDS 1 5-1"),
+];
+
+#[test]
+fn the_commands_of_level_16_are_refused_with_the_remedy_until_the_finish() {
+    let dir = unpack(&folders("protocol")[&15]);
+    let node = start(dir.path());
+    node.wait_until_ready();
+    let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
+    let mut error_of = |(table, command): (&str, &str)| {
+        assert_eq!(client.call(&["SELECT", table]).unwrap().error(), None);
+        let reply = client.call(&command.split(' ').collect::<Vec<_>>()).unwrap();
+        reply.error().unwrap_or_default().to_owned()
+    };
+    for case in OF_LEVEL_16 {
+        let error = error_of(case);
+        assert!(error.contains("run `tombolo upgrade finish`"), "{case:?}: {error}");
+    }
+    succeed(tombolo().args(["upgrade", "finish", "--http", &node.http()]));
+    for case in OF_LEVEL_16 {
+        let error = error_of(case);
+        assert!(error.is_empty() || error.starts_with("NOLEASE"), "{case:?}: {error}");
     }
 }
 

@@ -109,8 +109,9 @@ impl Former {
         let Some(end) = self.ends.get_mut(&told.id.name) else { return Judged::Returned };
         // A goodbye is final, whatever the `forgotten` count says.
         if end.left || told.left {
-            let outdated = !told.left;
+            let outdated = !told.left || told.forgotten > end.forgotten;
             end.left = true;
+            end.forgotten = end.forgotten.max(told.forgotten);
             if outdated {
                 self.tell_again(&told.id.name);
             }
@@ -123,6 +124,15 @@ impl Former {
         }
         end.forgotten = told.forgotten;
         if told.is_forgotten() { Judged::Former } else { Judged::Returned }
+    }
+
+    /// Forgets a process that has said goodbye. Returns false if this name has no such process.
+    pub(super) fn forget(&mut self, name: &str) -> bool {
+        let end = self.ends.get_mut(name).filter(|end| end.left && end.forgotten.is_multiple_of(2));
+        let Some(end) = end else { return false };
+        end.forgotten += 1;
+        self.tell_again(name);
+        true
     }
 
     /// Removes a forgotten process that has proved to be alive. Returns its new `forgotten` count.
@@ -150,7 +160,8 @@ impl Former {
 pub(super) enum Judged {
     /// The report confirms that the process is a former member.
     Former,
-    /// The reporting node has not learned yet that the process is no longer a member.
+    /// The reporting node has not learned yet that the process is no longer a member, or this node
+    /// had not learned that it was forgotten after its goodbye.
     Outdated,
     /// The process has refuted being forgotten, and is a member again.
     Returned,

@@ -39,6 +39,22 @@ fn a_member_that_has_left_is_forgotten_on_every_node() {
 }
 
 #[test]
+fn a_goodbye_before_the_start_of_a_node_is_known_until_any_node_forgets_it() {
+    let mut other = Members::new(member("c", 10).id, "127.0.0.1:1".to_string(), Millis(0));
+    let mut members = members();
+    for node in [&mut members, &mut other] {
+        node.learn(&Member { left: true, ..member("b", 1) }, Millis(1));
+        assert_eq!(node.departed().count(), 1);
+    }
+    members.forget("b").unwrap();
+    assert!(members.forget("b").is_err());
+    for told in members.to_tell() {
+        other.learn_from_others(&told, Millis(2));
+    }
+    assert_eq!([members.departed().count(), other.departed().count()], [0, 0]);
+}
+
+#[test]
 fn a_newer_process_of_our_own_name_takes_our_place_once_a_peer_is_linked_with_it() {
     let mut members = members();
     let newer = member("a", 11);

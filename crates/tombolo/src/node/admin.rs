@@ -250,8 +250,8 @@ impl<'n> Admin<'n> {
     ///
     /// # Errors
     ///
-    /// [`AdminError::Cluster`]: a member in this node's status, even one that is down, has not
-    /// announced the new version, or this node has not joined, or cannot write.
+    /// [`AdminError::Cluster`]: a member in this node's status, even one that is down or has left,
+    /// has not announced the new version, or this node has not joined, or cannot write.
     pub fn finish_upgrade(self) -> Result<u16, AdminError> {
         let engine = self.node.engine();
         engine.upgrade().finish(engine.driver(), engine.links()).map_err(AdminError::Cluster)

@@ -59,8 +59,7 @@ pub(crate) fn of(
     // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
-        let members = node.members();
-        let all: Vec<Known> = [members.me()].into_iter().chain(members.others()).cloned().collect();
+        let all = engine.upgrade().listed(node.members());
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
         (all, node.link_views(), table_views(engine, &node), leader, node.is_rehearsing(), joined)

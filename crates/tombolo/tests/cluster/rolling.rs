@@ -1,7 +1,10 @@
 //! Changes that roll through a running cluster, one node after the other, without a loss.
 
 use crate::common::{builder, content, equal, tables, until, whole};
+use std::path::Path;
+use tombolo::admin::AdminError;
 use tombolo::{Consistency, Definition, Node, NodeBuilder, Table};
+use tombolo_platform::disk;
 use tombolo_world::{apply, simulated};
 
 /// Restarts the nodes one after the other, with the settings that `change` makes. Each must have
@@ -103,6 +106,31 @@ async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down(
     until("the new node knows them, too", || knows(&new, 4)).await;
     assert_eq!(new.status().level, *Node::PROTOCOLS.end(), "a new cluster needs no upgrade");
     assert_eq!(nodes[0].admin().finish_upgrade(), Ok(*Node::PROTOCOLS.end()));
+}
+
+#[apply(simulated)]
+async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
+    let (lowest, highest) = Node::PROTOCOLS.into_inner();
+    let dir = Path::new("/data");
+    disk::create_dir(dir, 0o700).unwrap();
+    disk::save(&dir.join("level"), format!("{lowest}\n").as_bytes()).unwrap();
+    let first = builder("stays").data_dir(dir).start().await.unwrap();
+    let goes = builder("goes").join([first.status().address]).start().await.unwrap();
+    whole(&[first.clone(), goes.clone()]).await;
+    goes.leave().await;
+    until("it has left", || first.status().links.is_empty()).await;
+    // The snapshots of tables have the members.
+    drop(tables(std::slice::from_ref(&first), "t").await);
+    first.admin().save("t").await.unwrap();
+    first.leave().await;
+    drop(first);
+
+    let second = builder("stays").data_dir(dir).start().await.unwrap();
+    let names_it = |error: AdminError| error.to_string().contains("release of goes");
+    until("the finish is refused", || second.admin().finish_upgrade().is_err_and(names_it)).await;
+    assert!(second.status().members.iter().any(|member| member.name == "goes"));
+    second.admin().forget("goes").unwrap();
+    assert_eq!(second.admin().finish_upgrade(), Ok(highest));
 }
 
 #[tokio::test]

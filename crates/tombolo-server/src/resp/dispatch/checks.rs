@@ -8,6 +8,7 @@ use tombolo_redis::spec::{
     ADMIN, AT_ONCE, Done, FLUSHES, LISTENING, NO_AUTH, READ, READS_TIME, Spec, WRITE,
 };
 
+use crate::level15;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
@@ -47,6 +48,7 @@ pub(super) fn check(
     if spec.has(READ | WRITE) {
         session.check_open()?;
         session.check_not_typed()?;
+        level15::check_command(&session.shared.node, spec)?;
     }
     Ok(())
 }

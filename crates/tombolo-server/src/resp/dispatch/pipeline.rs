@@ -19,7 +19,7 @@ use super::ending::{Step, conclude, observe, received};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
-use crate::level15::may_lead_at_level_15;
+use crate::level15::{check_command, may_lead_at_level_15};
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
@@ -145,6 +145,7 @@ impl Pipeline {
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
+            || check_command(&session.shared.node, spec).is_err()
         {
             return false;
         }

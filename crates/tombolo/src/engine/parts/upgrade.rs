@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
 use std::sync::atomic::{AtomicBool, AtomicU16};
-use tombolo_core::{Incarnation, JoinState};
+use tombolo_core::{Incarnation, JoinState, Known, Members};
 use tombolo_platform::disk;
 use tombolo_wire::hello::{OLDEST_PROTOCOL, PROTOCOL};
 use tombolo_wire::{Release, Releases};
@@ -140,6 +140,16 @@ impl Upgrade {
         self.heard.lock().get(&process).cloned()
     }
 
+    /// Returns the members that the status lists, this node first. Until the level is the highest,
+    /// that includes those which left before this node started: they may return with any release.
+    pub(crate) fn listed(&self, members: &Members) -> Vec<Known> {
+        let mut all: Vec<_> = [members.me()].into_iter().chain(members.others()).cloned().collect();
+        if self.usable_level() < PROTOCOL {
+            all.extend(members.departed());
+        }
+        all
+    }
+
     /// Tells a peer the level, and all releases that this node knows.
     pub(in crate::engine) fn tell_releases(&self, link: &Link) {
         let mut processes: Vec<_> = self.heard.lock().clone().into_iter().collect();
@@ -160,6 +170,7 @@ impl Upgrade {
         let node = driver.lock();
         let members = node.members().others().map(|known| known.member.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = members.collect();
+        wanted.extend(node.members().departed().map(|known| known.member.id.incarnation()));
         // A forgotten process that returns is linked before it is a member again.
         wanted.extend(links.mesh().links().iter().map(|link| link.incarnation));
         let mut heard = self.heard.lock();
@@ -182,8 +193,8 @@ impl Upgrade {
         if node.join_state() != JoinState::Joined {
             return Err("this node has not joined its cluster yet: ask a node that has".to_owned());
         }
-        let all = [node.members().me()].into_iter().chain(node.members().others());
-        let ids = all.map(|known| &known.member.id);
+        let all = self.listed(node.members());
+        let ids = all.iter().map(|known| &known.member.id);
         let members: Vec<_> =
             ids.map(|id| (id.name.clone(), self.release_of(id.incarnation()))).collect();
         drop(node);
