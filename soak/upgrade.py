@@ -1,27 +1,35 @@
-"""A rolling upgrade of three daemons and a Rust program: forward, back, forward, the finish, and a
-restart of all.
+"""A rolling upgrade of daemons and a Rust program: forward, back, forward, the finish, and a restart
+of all. Each step is made while another node is down, and a split and a kill follow it.
 
-Every write has a key of its own. After each pass, every node must have all acknowledged ones.
+Clients of all daemons record their histories in a strict, an ordered and an eventual table.
 """
 
-import itertools
+import contextlib
+import functools
 import os
 import pathlib
+import random
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 import threading
-import time
 
+from checker import examples, verdict
+from checker.cluster import RESET, SILENT, Cluster, spawn
+from checker.history import OK, Client, History
+from checker.nemesis import Nemesis
+from checker.workloads import WORKLOADS, Appends, Ids, Queue, Transfers, Types
+from histories import agree
 from nodes import Nodes, wait_for
-from soak import Client
 
 BASE = int(os.environ.get("PORTS", "8560"))
-ALL = range(3)
 PROGRAM = "api"
+MERGING = [Ids, Transfers, Appends, Queue, Types]
 # The tables are named after their consistency.
-TABLES = [b"ordered", b"strict"]
+TABLES = {"strict": (WORKLOADS + [Types], verdict.strict), "ordered": (MERGING, verdict.merged),
+          "eventual": (MERGING, verdict.merged)}
 
 
 def require(holds, what):
@@ -29,48 +37,66 @@ def require(holds, what):
         raise SystemExit(f"violated: {what}")
 
 
-class Writer(threading.Thread):
-    """Writes to one table through one node, whenever that takes writes."""
+class Load:
+    """The clients of one table, one on each daemon, and their history."""
 
-    def __init__(self, port, table):
-        super().__init__(daemon=True)
-        self.port, self.table, self.acknowledged, self.ended = port, table, [], False
-        self.start()
+    def __init__(self, table, ports, seed):
+        kinds, self.promise = TABLES[table]
+        self.table, self.workloads, self.history = table, [kind() for kind in kinds], History()
+        greeting = [["AUTH", "ada", "secret"], ["SELECT", table]]
+        self.clients = [Client(self.history, *it, greeting) for it in enumerate(ports)]
+        self.has_ended = threading.Event()
+        self.violations = []
+        self.threads = [spawn(self.work, it, random.Random(f"{seed} {table} {it.node}"))
+                        for it in self.clients]
 
-    def run(self):
-        keys = (b"%d:%d" % (self.port, number) for number in itertools.count())
-        while not self.ended:
-            try:
-                client = Client(self.port)
-                reply = client(b"SELECT", self.table)
-                while reply == b"+OK" and not self.ended:
-                    key = next(keys)
-                    reply = client(b"SET", key, key)
-                    if reply == b"+OK":
-                        self.acknowledged.append(key)
-                    time.sleep(0.01)
-            except OSError:
-                pass
-            time.sleep(0.05)
+    def work(self, client, dice):
+        try:
+            while not self.has_ended.wait(0.3 * dice.random()):
+                workload = dice.choice(self.workloads)
+                if dice.random() < 0.2:
+                    workload.read(client, workload.generation())
+                workload.step(client, workload.generation(), dice)
+                # A transfer may leave a WATCH, which would abort the next workload's transaction.
+                if isinstance(workload, Transfers):
+                    client.close()
+        except Exception as error:
+            self.violations.append(f"a client of n{client.node + 1} cannot go on: {error!r}")
+        client.close()
+
+    def end(self):
+        self.has_ended.set()
+        for thread in self.threads:
+            thread.join()
+
+    def check(self):
+        """Reads all keys on all daemons, and yields the violations."""
+        for workload in self.workloads:
+            for generation in range(workload.generation() + 1):
+                wait_for(lambda: agree([workload.read(it, generation, "final") for it in self.clients]),
+                         f"all nodes hold the same in {self.table}, {workload.name}:{generation}")
+        yield from self.violations
+        yield from self.promise(self.workloads, self.history)
+        yield from verdict.unexpected(self.history)
+        yield from verdict.vacuous(self.workloads, self.history)
 
 
 class Program:
-    """The embedded node. It has no files, and leads the ordered table because of its name."""
+    """The embedded node. It has no files, and every write has a key of its own."""
 
     def __init__(self, seeds):
         self.seeds, self.process = seeds, None
-        self.acknowledged = {table: [] for table in [b"typed", *TABLES]}
+        self.acknowledged = {table: [] for table in ["typed", "ordered", "strict"]}
 
     def replace(self, binary):
         """Starts the program that was built with the daemon `binary`."""
         self.end()
         words = [pathlib.Path(binary).parent / "examples/embedded", "soak", *self.seeds]
-        self.process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self.reader = threading.Thread(target=self.read, args=[self.process.stdout], daemon=True)
-        self.reader.start()
+        self.process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.reader = spawn(self.read, self.process.stdout)
 
     def read(self, output):
-        for table, key in map(bytes.split, output):
+        for table, key in map(str.split, output):
             self.acknowledged[table].append(key)
 
     def end(self):
@@ -79,165 +105,244 @@ class Program:
             process.stdin.close()
             require(process.wait(60) == 0, "the program stops cleanly")
             self.reader.join()
-        numbers = self.acknowledged[b"typed"]
+        numbers = self.acknowledged["typed"]
         require(len(set(numbers)) == len(numbers), "the program finds all its earlier records")
 
 
-class Cluster(Nodes):
-    def __init__(self, binary, folder):
-        super().__init__(binary, folder, BASE, flags=["--expect", "3"])
-        self.writers = []
-        self.program = Program(self.seeds)
+class Mixed(Cluster):
+    """Daemons of which each has its own release."""
 
-    def written(self):
-        """Returns each table with the acknowledged keys of one of its writers."""
-        of_program = [(table, self.program.acknowledged[table]) for table in TABLES]
-        return [(writer.table, writer.acknowledged) for writer in self.writers] + of_program
+    def __init__(self, binary, folder, count):
+        super().__init__(binary, folder, BASE, count, "strict")
+        self.binaries = [binary] * count
 
-    def data(self, node):
-        return pathlib.Path(self.folder, f"n{node + 1}")
+    def environment(self, node):
+        return os.environ
 
     def start(self, node):
-        super().start(node, ["--data-dir", self.data(node)])
-
-    def end(self, node):
-        self.processes[node].terminate()
-        require(self.processes[node].wait() == 0, f"n{node + 1} stops cleanly")
+        self.binary = self.binaries[node]
+        super().start(node)
 
     def run(self, node, *words):
-        """Runs the command line of the latest program against a node."""
-        words = [self.binary, *words, "--http", f"127.0.0.1:{self.ports[node] + 1}"]
+        """Runs the command line of a node's release against that node."""
+        words = [self.binaries[node], *words, "--http", f"127.0.0.1:{self.ports[node] + 1}"]
         return subprocess.run(words, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
-    def settle(self):
-        """Waits until all nodes are well, and every writer has got further writes through."""
-        wait_for(lambda: all(self.ready(node) for node in ALL) and self.whole(), "a whole cluster")
-        goals = [(keys, len(keys) + 20) for _, keys in self.written()]
-        wait_for(lambda: all(len(keys) >= goal for keys, goal in goals), "new writes")
-        for node in ALL:
-            refusals = [it["reason"] for it in self.status(node)["refusals"]]
-            require(not any("cut off" in it for it in refusals), f"all frames are read: {refusals}")
+    def expect(self, node, result, *commands):
+        """Repeats commands until the last one has this result."""
+        with contextlib.closing(Client(History(), node, self.ports[node])) as client:
+            def holds():
+                op = client.ask("", 0, "", None, *commands)
+                return op.outcome == OK and op.result == result
+            wait_for(holds, f"n{node + 1} answers {result} to {commands!s:.200}")
 
-    def replace(self, node, binary):
-        self.binary = binary
+
+class Upgrade:
+    def __init__(self, old, new, count, seed):
+        self.old, self.new, self.seed, self.dice = old, new, seed, random.Random(seed)
+        self.folder = tempfile.mkdtemp(prefix="tombolo-upgrade-")
+        self.cluster = Mixed(old, self.folder, count)
+        self.nemesis = Nemesis(self.cluster, None, self.dice)
+        self.program = Program(self.cluster.seeds)
+        self.loads = []
+        # Each step leaves a user and a function with its number.
+        self.steps = 0
+
+    def begin(self):
+        cluster = self.cluster
+        cluster.start_all()
+        for table in TABLES:
+            cluster.expect(0, "OK", ["TOMBOLO", "CREATE", table, "POLICY", "newest", "CONSISTENCY", table])
+        cluster.expect(0, "OK", ["ACL", "SETUSER", "ada", "on", ">secret", "~*", "+@all", "-keys"])
+        cluster.expect(0, "types", ["FUNCTION", "LOAD", "REPLACE", Types.LIBRARY])
+        for node in cluster.all:
+            cluster.expect(node, 0, ["AUTH", "ada", "secret"], ["FCALL", "elements", 1, "none", 0])
+        self.loads = [Load(table, cluster.ports, self.seed) for table in TABLES]
+        self.program.replace(self.old)
+        self.settle("the start")
+
+    @contextlib.contextmanager
+    def fault(self, name):
+        """Repairs all faults of its block, and notes them in the histories."""
+        starts = [load.history.now() for load in self.loads]
+        yield
+        self.nemesis.repair()
+        self.settle(name)
+        for load, start in zip(self.loads, starts):
+            load.history.rounds.append((start, load.history.now(), name))
+
+    def wait_for_writes(self, loads, nodes, when):
+        for history, since, table in [(it.history, it.history.now(), it.table) for it in loads]:
+            wait_for(lambda: all(history.served[node] > since for node in nodes),
+                     f"writes to {table} {when}")
+
+    def settle(self, after):
+        """Waits until all nodes are well, and every client has got further writes through."""
+        cluster = self.cluster
+        goals = [(keys, len(keys) + 1) for keys in self.program.acknowledged.values()]
+        self.wait_for_writes(self.loads, cluster.all, f"after {after}")
+        wait_for(lambda: all(len(keys) >= goal for keys, goal in goals), "writes of the program")
+        wait_for(cluster.whole, f"a whole cluster after {after}")
+        for status in cluster.ask_all():
+            refusals = [it["reason"] for it in status["refusals"]]
+            require(not any("cut off" in it for it in refusals), f"all frames are read: {refusals}")
+            require(not status["strict"]["alarms"], f"no alarm: {status['strict']['alarms']}")
+
+    def step(self, name, node, act):
+        """Acts on a node while another one is down. Then splits the cluster, and kills a daemon."""
+        cluster, nemesis = self.cluster, self.nemesis
+        down = nemesis.others(node)[0]
+        with self.fault(f"{name} while n{down + 1} is down"):
+            self.dice.choice([nemesis.stop, nemesis.kill])(down)
+            act()
+            running = nemesis.others(down)
+            self.wait_for_writes(self.loads, running, f"after {name}")
+            self.leave_marks(node if node in running else running[0])
+        ones = self.dice.sample(cluster.all, len(cluster.all) // 2)
+        others = [it for it in cluster.all if it not in ones]
+        with self.fault(f"a split of {[cluster.names[it] for it in ones]}"):
+            nemesis.separate(ones, others, self.dice.choice([RESET, SILENT]))
+            for one in ones:
+                cluster.http(one, f"/api/v1/drills/cut?peer={PROGRAM}", "POST")
+            self.wait_for_writes(self.loads[:1], others, "in a majority")
+            self.wait_for_writes(self.loads[1:], cluster.all, "on both sides of a split")
+            for one in ones:
+                cluster.heal(one)
+        victim = self.dice.choice([cluster.leader(), self.dice.choice(cluster.all)])
+        with self.fault(f"a kill of n{victim + 1}"):
+            nemesis.kill(victim)
+            self.wait_for_writes(self.loads, nemesis.others(victim), "after a kill")
+
+    def leave_marks(self, node):
+        self.steps += 1
+        name = f"step{self.steps}"
+        self.cluster.expect(node, "OK", ["ACL", "SETUSER", name, "on", f">{name}", "+fcall"])
+        text = f"redis.register_function('{name}', function() return {self.steps} end)"
+        self.cluster.expect(node, name, ["FUNCTION", "LOAD", "REPLACE", f"#!lua name={name}\n{text}"])
+
+    def restart(self, node, binary):
         if node == PROGRAM:
-            self.program.replace(binary)
-        else:
-            self.end(node)
-            self.start(node)
-        self.settle()
+            return self.program.replace(binary)
+        self.cluster.end([node], signal.SIGTERM)
+        self.cluster.binaries[node] = binary
+        self.cluster.start(node)
+
+    def roll(self, nodes, binary):
+        for node in nodes:
+            name = f"{PROGRAM if node == PROGRAM else self.cluster.names[node]} gets {binary}"
+            self.step(name, node, functools.partial(self.restart, node, binary))
 
     def check(self, after, level):
-        """Checks the level and the acknowledged writes on every node."""
-        written = [(table, list(keys)) for table, keys in self.written()]
-        for node in ALL:
-            require(self.status(node)["level"] == level, f"n{node + 1} is at level {level}")
-            client = Client(self.ports[node])
-            for table, keys in written:
-                client(b"SELECT", table)
-                for first in range(0, len(keys), 500):
-                    some = keys[first:first + 500]
-                    wait_for(lambda: client(b"EXISTS", *some) == b":%d" % len(some),
-                             f"n{node + 1} has the acknowledged writes of {table} {after}", 20)
-        counts = {it.decode(): sum(len(keys) for of, keys in written if of == it) for it in TABLES}
-        print(f"{after}: level {level}, no write is lost of {counts}", flush=True)
+        """Checks the level, the users, the functions and the program's writes on every daemon."""
+        cluster = self.cluster
+        for node in cluster.all:
+            wait_for(lambda: cluster.status(node)["level"] == level, f"n{node + 1} at level {level}")
+            for step in range(1, self.steps + 1):
+                cluster.expect(node, step, ["AUTH", *[f"step{step}"] * 2], ["FCALL", f"step{step}", 0])
+            for table in ["ordered", "strict"]:
+                keys = list(self.program.acknowledged[table])
+                cluster.expect(node, len(keys), ["SELECT", table], ["EXISTS", *keys])
+        counts = ", ".join(f"{len(it.history.ops)} in {it.table}" for it in self.loads)
+        print(f"{after}: {self.loads[0].history.now():.0f} s, level {level}, requests: {counts}", flush=True)
 
-    def cannot_finish(self, because):
-        answer = self.run(0, "upgrade", "finish")
+    def cannot_finish(self, node, because):
+        answer = self.cluster.run(node, "upgrade", "finish")
         require(answer.returncode != 0 and because in answer.stdout, f"refused: {answer.stdout}")
-        print(answer.stdout, end="")
 
+    def overlook_nobody(self, last):
+        """The daemon `last` has the old release. It holds up the finish also after it has ended,
+        and all other nodes have restarted."""
+        name, others = self.cluster.names[last], self.nemesis.others(last)
+        self.cannot_finish(others[0], name)
+        for end in [self.nemesis.stop, self.nemesis.kill]:
+            with self.fault(f"restarts while {name} is away"):
+                end(last)
+                for node in [PROGRAM, *others]:
+                    self.restart(node, self.new)
+                    self.wait_for_writes(self.loads, others, f"while {name} is away")
+                for node in others:
+                    self.cannot_finish(node, name)
 
-def roll(cluster, old, new):
-    """Rolls forward, back and forward, and finishes. Returns the new level."""
-    level = cluster.status(0)["level"]
-    passes = [("forward", new, (PROGRAM, 0, 1, 2)), ("back", old, (1, 0, PROGRAM, 2))]
-    for name, binary, order in passes:
-        for node in order:
-            cluster.replace(node, binary)
-        cluster.check(f"rolled {name}", level)
-    cluster.replace(1, new)
-    cluster.replace(0, new)
-    print(cluster.run(2, "status").stdout.split("\nLINK")[0])
-    cluster.cannot_finish("n3 has release")
-    cluster.kill(2)
-    wait_for(lambda: "n3" in cluster.status(0)["unavailable"], "n3 is missed")
-    cluster.cannot_finish("n3 has release")
-    cluster.start(2)
-    cluster.settle()
-    cluster.cannot_finish("api has release")
-    cluster.replace(PROGRAM, new)
-    cluster.check("rolled forward again", level)
+    def finish(self, node):
+        # The member that is down has announced the new version. It learns the level on its return.
+        answer = self.cluster.run(node, "upgrade", "finish")
+        require(answer.returncode == 0, f"the upgrade can be finished: {answer.stdout}")
 
-    # A member that has announced the new version may be away. It learns the level on its return.
-    cluster.end(2)
-    answer = cluster.run(0, "upgrade", "finish")
-    require(answer.returncode == 0, f"the upgrade can be finished: {answer.stdout}")
-    cluster.start(2)
-    cluster.settle()
-    cluster.replace(PROGRAM, new)
-    cluster.check("finished", level + 1)
-    return level + 1
+    def refuse_old(self, node):
+        cluster = self.cluster
+        data = pathlib.Path(cluster.path(node, "data"))
 
+        def files():
+            return {it: it.read_bytes() for it in data.rglob("*") if it.is_file()}
 
-def restart_all(cluster, level):
-    for writer in cluster.writers:
-        writer.ended = True
-        writer.join()
-    cluster.program.end()
-    require(cluster.stop() == [0, 0, 0], "all nodes stop cleanly")
-    cluster.start_all()
-    cluster.check("restarted all", level)
-    answer = cluster.run(0, "verify")
-    require(answer.returncode == 0, f"all copies are equal: {answer.stdout}")
+        def refusals():
+            reasons = [it["reason"] for it in cluster.status(node - 1)["refusals"]]
+            return [it for it in reasons if "protocol versions differ" in it]
+        self.nemesis.stop(node)
+        before = files()
+        cluster.binary = self.old
+        Nodes.start(cluster, node, ["--data-dir", data])
+        require(cluster.processes[node].wait(30) != 0, "the old release refuses the files")
+        said = pathlib.Path(cluster.path(node, "log")).read_text().splitlines()[-1]
+        require("start that release" in said and files() == before, f"it changes no file: {said}")
+        Nodes.start(cluster, node)
+        wait_for(refusals, "the cluster refuses the old release without files")
+        require(not cluster.ready(node), "the refused node serves nobody")
+        cluster.kill(node)
 
+    def play(self):
+        cluster = self.cluster
+        self.begin()
+        level = cluster.status(0)["level"]
+        nodes = [PROGRAM, *cluster.all]
+        for name, binary in [("forward", self.new), ("back", self.old)]:
+            self.roll(self.dice.sample(nodes, len(nodes)), binary)
+            self.check(f"rolled {name}", level)
+        self.roll(nodes[:-1], self.new)
+        self.overlook_nobody(nodes[-1])
+        self.roll(nodes[-1:], self.new)
+        self.check("rolled forward again", level)
+        self.step("the finish", 0, functools.partial(self.finish, 0))
+        with self.fault("a return of the old release"):
+            self.refuse_old(nodes[-1])
+        self.check("finished", level + 1)
+        for load in self.loads:
+            load.end()
+        self.program.end()
+        cluster.end(cluster.all, signal.SIGTERM)
+        cluster.start_all()
+        self.check("restarted all", level + 1)
+        violations = [f"{load.table}: {it}" for load in self.loads for it in load.check()]
+        wait_for(lambda: cluster.run(0, "verify").returncode == 0, "all copies are equal")
+        for node in cluster.all:
+            with open(cluster.path(node, "log"), errors="replace") as log:
+                violations += [f"n{node + 1}: {line}" for line in log if "panicked" in line]
+        violations += cluster.violations
+        require(not violations, "\n".join(f"{it:.400}" for it in violations[:20]))
 
-def refuse_old(cluster, old, new):
-    cluster.end(2)
-    cluster.binary = old
-
-    def files():
-        return {it: it.read_bytes() for it in cluster.data(2).rglob("*") if it.is_file()}
-    before = files()
-    cluster.start(2)
-    require(cluster.processes[2].wait(30) != 0, "the old release refuses the files")
-    said = pathlib.Path(cluster.folder, "n3.log").read_text().splitlines()[-1]
-    require("start that release" in said and files() == before, f"it changes no file: {said}")
-    print(said)
-
-    def refusals():
-        reasons = [it["reason"] for it in cluster.status(0)["refusals"]]
-        return [it for it in reasons if "protocol versions differ" in it]
-    Nodes.start(cluster, 2)
-    wait_for(refusals, "the cluster refuses the old release without files")
-    require(not cluster.ready(2), "the refused node serves nobody")
-    print(refusals()[0])
-    cluster.kill(2)
-    cluster.binary = new
-    cluster.start(2)
-    wait_for(cluster.whole, "n3 is back with the new release")
+    def run(self):
+        print(f"{len(self.cluster.all)} daemons, seed {self.seed}. If a check fails, the histories",
+              f"and the logs stay in {self.folder}", flush=True)
+        try:
+            self.play()
+        finally:
+            for load in self.loads:
+                load.end()
+                load.history.save(f"{self.folder}/{load.table}.history")
+            if self.program.process:
+                self.program.process.kill()
+            self.cluster.end(self.cluster.all)
+            self.cluster.stop()
+        print("no violation", flush=True)
+        shutil.rmtree(self.folder)
 
 
 def main():
     old, new = (os.path.abspath(f"{folder}/tombolo") for folder in sys.argv[1:])
-    folder = tempfile.mkdtemp(prefix="tombolo-upgrade-")
-    print(f"the logs stay in {folder} if a check fails", flush=True)
-    cluster = Cluster(old, folder)
-    try:
-        cluster.start_all()
-        for table in map(bytes.decode, TABLES):
-            answer = cluster.run(0, "create", table, "--consistency", table)
-            require(answer.returncode == 0, f"the table is created: {answer.stdout}")
-        cluster.writers = [Writer(port, table) for port in cluster.ports for table in TABLES]
-        cluster.program.replace(old)
-        cluster.settle()
-        level = roll(cluster, old, new)
-        restart_all(cluster, level)
-        refuse_old(cluster, old, new)
-        cluster.check("refused the old release", level)
-    finally:
-        cluster.stop()
-    shutil.rmtree(folder)
+    verdict.build()
+    examples.check()
+    for count in os.environ.get("NODES", "3 5").split():
+        Upgrade(old, new, int(count), int(os.environ.get("SEED", random.randrange(100_000)))).run()
 
 
 if __name__ == "__main__":

@@ -43,10 +43,11 @@ class Proxy:
     def serve(self, outer):
         with contextlib.suppress(OSError), outer:
             # The first message names the cluster, and then the node that dials (docs/protocol.md).
-            name = re.search(rb"\x04soak\x02[a-z](\d)", outer.recv(4096, socket.MSG_PEEK))
+            name = re.search(rb"\x04soak(?:\x02[a-z](\d))?", outer.recv(4096, socket.MSG_PEEK))
             if not name:
                 return
-            dialer = int(name[1]) - 1
+            # A Rust program has no number, and no cut concerns it.
+            dialer = name[1] and int(name[1]) - 1
             with socket.create_connection(("127.0.0.1", self.target)) as inner:
                 answers = spawn(self.forward, inner, outer, (self.node, dialer))
                 self.forward(outer, inner, (dialer, self.node))
@@ -90,17 +91,21 @@ class Cluster(Nodes):
     def path(self, node, ending):
         return os.path.join(self.folder, f"n{node + 1}.{ending}")
 
-    def start(self, node):
+    def environment(self, node):
+        """Returns the environment that gives a node its own clock."""
         libraries = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
         if not libraries:
             raise SystemExit("libfaketime is missing. `./test setup` installs it")
         faketime = {"LD_PRELOAD": libraries[0], "FAKETIME_TIMESTAMP_FILE": self.path(node, "clock"),
                     "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+        return os.environ | faketime
+
+    def start(self, node):
         port = self.ports[node]
         self.proxies[node] = Proxy(node, port + 3, port + 2, self.cuts)
         flags = ["--advertise", self.seeds[node]]
         flags += ["--data-dir", self.path(node, "data")] * self.is_strict
-        super().start(node, flags, os.environ | faketime)
+        super().start(node, flags, self.environment(node))
 
     def send(self, node, number):
         if node in self.proxies:

@@ -4,7 +4,7 @@ import dataclasses
 
 from . import verdict
 from .history import OK, REFUSED, UNKNOWN, History, Op
-from .workloads import Appends, Expiry, Ids, Locks, Queue, Register, Transfers
+from .workloads import Appends, Expiry, Ids, Locks, Queue, Register, Transfers, Types
 
 
 @dataclasses.dataclass
@@ -15,6 +15,7 @@ class Either:
 
 
 ALL = [(0, None), (1, None), (2, None)]
+SEVEN = ("set", 7)
 # A request is its kind, argument and result. It may go on with its outcome, and the time of its
 # call. By default a request is called each second, and every request takes a millisecond.
 STRICT = {
@@ -87,6 +88,11 @@ MERGED = {
         ("append", [(0, 1)], [1]), ("append", [(0, 2)], [1]),
         ("final", ALL, [Either([2, 1], [2]), [], []])]),
     "money appears": (Transfers, [("final", None, [-40, 20, Either(20, 40)])]),
+    "a member is lost": (Types, [("set", SEVEN, 1), ("final", [SEVEN], [Either(1, 0)])]),
+    "a removed member returns": (Types, [
+        ("set", SEVEN, 1), ("remove", SEVEN, 1), ("final", [SEVEN], [Either(0, 1)])]),
+    "a score is added twice": (Types, [
+        ("sorted", ("sorted", 7), None, UNKNOWN), ("final", [("sorted", 7)], [Either(7, 14)])]),
 }
 
 

@@ -86,10 +86,11 @@ class ErrorReply(Exception):
 
 
 class Client:
-    """A connection to one node. It never repeats a request. Workloads store only numbers."""
+    """A connection to one node, which begins with the commands of `greeting`. It never repeats a
+    request. Workloads store only numbers."""
 
-    def __init__(self, history, node, port):
-        self.history, self.node, self.port = history, node, port
+    def __init__(self, history, node, port, greeting=()):
+        self.history, self.node, self.port, self.greeting = history, node, port, greeting
         self.socket = self.input = None
 
     def ask(self, workload, generation, kind, argument, *commands):
@@ -99,6 +100,9 @@ class Client:
             if not self.socket:
                 self.socket = socket.create_connection(("127.0.0.1", self.port), TIMEOUT)
                 self.input = self.socket.makefile("rb")
+                for command in self.greeting:
+                    self.socket.sendall(encode(command))
+                    self.reply()
             op.outcome = UNKNOWN
             self.socket.sendall(b"".join(map(encode, commands)))
             op.result = [self.reply() for _ in commands][-1]
@@ -126,7 +130,10 @@ class Client:
             return number
         if number < 0:
             return None
-        return [self.reply() for _ in range(number)] if line[0] == "*" else int(self.line())
+        if line[0] == "*":
+            return [self.reply() for _ in range(number)]
+        text = self.line()
+        return text if text[:1].isalpha() else int(text)
 
     def line(self):
         line = self.input.readline()

@@ -349,6 +349,89 @@ class Queue(Workload):
             yield f"job {job} is there, although its push was refused"
 
 
+class Types(Workload):
+    """Numbers that are added to keys of every type, and removed. It needs `LIBRARY`."""
+    length = 300
+    LIBRARY = """#!lua name=types
+        redis.register_function('deliver', function(keys, args)
+            redis.pcall('XGROUP', 'CREATE', keys[1], 'g', 0, 'MKSTREAM')
+            redis.call('XADD', keys[1], '*', 'n', args[1])
+            return #redis.call('XREADGROUP', 'GROUP', 'g', 'c', 'STREAMS', keys[1], '>') end)
+        redis.register_function('entries', function(keys, args)
+            local count = 0
+            for _, entry in ipairs(redis.call('XRANGE', keys[1], '-', '+')) do
+                if entry[2][2] == args[1] then count = count + 1 end end
+            return count end)
+        redis.register_function('elements', function(keys, args)
+            return #redis.call('LPOS', keys[1], args[1], 'COUNT', 0) end)"""
+    # The commands that add, find and remove the number N in the key K. Strings do not merge, so
+    # each number has its own.
+    KINDS = {
+        "string": ("SET K:N N EX 9000", "GET K:N", "DEL K:N"),
+        "float": ("INCRBYFLOAT K:N N", "GET K:N", "DEL K:N"),
+        "bitmap": ("SETBIT K:N 9 1", "GETBIT K:N 9", "DEL K:N"),
+        "hyperloglog": ("PFADD K:N N", "PFCOUNT K:N", "DEL K:N"),
+        "hash": ("HINCRBY K N N", "HGET K N", "HDEL K N"),
+        "expiring": ("HSETEX K EX 9000 FIELDS 1 N N", "HGET K N", "HDEL K N"),
+        "set": ("SADD K N", "SISMEMBER K N", "SREM K N"),
+        "sorted": ("ZINCRBY K N N", "ZSCORE K N", "ZREM K N"),
+        "places": ("GEOADD K 13 52 N", "ZSCORE K N", "ZREM K N"),
+        "list": ("LPUSH K N", "FCALL elements 1 K N", "LREM K 1 N"),
+        "stream": ("FCALL deliver 1 K N", "FCALL entries 1 K N", None),
+    }
+    needs = (*KINDS, "remove")
+    # The replies that find a number once, where that is not the number itself.
+    FOUND = {"bitmap": 1, "hyperloglog": 1, "set": 1, "places": 3673887825535163, "list": 1,
+             "stream": 1}
+
+    def __init__(self):
+        super().__init__()
+        # The kind and the number of each attempt to add, by generation.
+        self.items = collections.defaultdict(list)
+
+    def command(self, generation, item, purpose):
+        kind, number = item
+        words = {"K": f"types:{generation}:{kind}", "N": number}
+        words["K:N"] = f"{words['K']}:{number}"
+        return [words.get(word, word) for word in self.KINDS[kind][purpose].split()]
+
+    def step(self, client, generation, random):
+        number = next(self.unique)
+        item = (list(self.KINDS)[number % len(self.KINDS)], number)
+        self.items[generation].append(item)
+        self.ask(client, generation, item[0], item, self.command(generation, item, 0))
+        # Another release may have added it.
+        generation = random.randint(0, generation)
+        item = random.choice(self.items[generation] or [item])
+        if self.KINDS[item[0]][2] and random.random() < 0.3:
+            self.ask(client, generation, "remove", item, self.command(generation, item, 2))
+
+    def read(self, client, generation, kind="read"):
+        if kind == "final":
+            items = self.items[generation]
+            return self.ask(client, generation, kind, items,
+                            *multi(*(self.command(generation, item, 1) for item in items)))
+
+    def has_succeeded(self, op):
+        return op.outcome == OK and (op.kind != "remove" or op.result > 0)
+
+    def check(self, ops, jumps):
+        return self.check_merged(ops)
+
+    def check_merged(self, ops):
+        final = select(ops, OK, "final")[-1]
+        found = dict(zip(final.argument, final.result))
+        removed = {op.argument for op in select(ops, OK, "remove") if op.result}
+        doubtful = {op.argument for op in ops if op.outcome == UNKNOWN and not op.is_read()}
+        for op in ops:
+            if op.kind in self.KINDS:
+                once = self.FOUND.get(op.kind, op.argument[1])
+                is_gone = op.outcome == REFUSED or op.argument in removed
+                right = [0] if is_gone else [0, once] if op.argument in doubtful else [once]
+                if (found[op.argument] or 0) not in right:
+                    yield f"{found[op.argument]} is found in place of {right} after {op}"
+
+
 class Ballast(Workload):
     """Large values, so that the log is compacted often, and nodes that lag get a snapshot."""
     needs = ("set",)
