@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
-use tombolo_cli::client::Reply;
+use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance::{self, one_of};
 use tombolo_world::now;
 
@@ -45,6 +45,7 @@ pub(super) async fn direct(director: Director) {
     let mut run = Run { director, sites, round_trips, may_be_lost: 0 };
     run.set_distances();
     run.create_databases().await;
+    run.load_scripts().await;
     run.check_strict_at_rest().await;
     run.check_locks_together().await;
     let mut clients: Vec<_> =
@@ -138,6 +139,19 @@ impl Run {
             cluster.databases.borrow_mut().extend((number != DATABASE).then_some(database));
         }
         self.director.wait_until_serving().await;
+    }
+
+    /// The table of the scripts is not zonal, so a first use would send an op to every node.
+    async fn load_scripts(&self) {
+        let node = self.sites[0].nodes[0];
+        for script in work::sites::scripts() {
+            let load = Batch::of(["SCRIPT", "LOAD", script]);
+            let loading =
+                async { self.director.client_of(node, DATABASE).await?.last_of(load).await };
+            if let Err(miss) = loading.await {
+                fail(Promise::Serves, format!("SCRIPT LOAD: {}", miss.text()));
+            }
+        }
     }
 
     /// Checks that the strict tables keep their leader, and that a lone write is fast.

@@ -12,7 +12,7 @@ use tombolo_cli::client::{Batch, Reply};
 use tombolo_world::chance;
 use tombolo_world::now;
 
-const SCRIPT: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then \
+pub const SCRIPT: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then \
     return redis.call('INCR', KEYS[2]) end";
 
 const LEASE: Duration = Duration::from_secs(8);

@@ -21,6 +21,11 @@ const LIMITERS: [&str; 2] = [
      if redis.call('SCARD', KEYS[1]) == 1 then redis.call('PEXPIRE', KEYS[1], 400) end",
 ];
 
+/// Returns the scripts of the other clients in a run with sites. They may be rare.
+pub fn scripts() -> [&'static str; 2] {
+    [super::lock::SCRIPT, super::ledger::SCRIPT]
+}
+
 /// The promises that hold for a site, the weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Weather {

@@ -85,8 +85,9 @@ fn followed<'a>(
 ) -> impl Iterator<Item = Dot> + 'a {
     let writer = world.by_incarnation[&op.dot.origin];
     let viewer = world.by_incarnation[&view.process.incarnation];
-    let has_come_round = world.are_far(writer, viewer)
-        || !world.config.calm && !view.process.truth[&view.table].applied.contains(&op.dot);
+    let truth = view.process.truth.get(&view.table);
+    let has_come_as_op = truth.is_some_and(|truth| truth.applied.contains(&op.dot));
+    let has_come_round = world.are_far(writer, viewer) || !world.config.calm && !has_come_as_op;
     let may_lack = move |origin: &Incarnation| {
         let origin = world.by_incarnation[origin];
         view.log.is_zonal(op) && world.are_far(writer, origin) && has_come_round
