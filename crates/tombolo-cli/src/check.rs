@@ -12,7 +12,7 @@ use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
 use crate::args::ServeArgs;
-use crate::client::{Api, ApiError, STATUS_WITHIN};
+use crate::client::{Api, ApiError};
 use crate::config::{Config, Sources};
 use crate::exit::{Exit, status_of};
 use crate::misuse::Misuse;
@@ -65,11 +65,19 @@ pub fn run(args: &ServeArgs) -> Exit {
         print_line(format!("weak: {weakness}"));
     }
     // A configuration is also checked before its node starts.
-    let risks = print_risks(&Api::new(&config.http.to_string())).unwrap_or_else(|error| {
-        print_line(format!("only the settings were checked, not the cluster: {error}"));
-        0
-    });
-    Ok(status_of(weak.is_empty() && risks == 0))
+    let is_safe = match print_risks(&Api::new(&config.http.to_string())) {
+        Ok(risks) => risks == 0,
+        Err(ApiError::NoNode(why)) => {
+            print_line(format!("only the settings were checked, not the cluster: {why}"));
+            true
+        }
+        Err(ApiError::Refused(why)) => {
+            print_line(format!("the node runs, and does not tell its risks: {why}"));
+            print_line("for a login, set TOMBOLO_PASSWORD, and --user unless that is `default`");
+            false
+        }
+    };
+    Ok(status_of(weak.is_empty() && is_safe))
 }
 
 /// The part of a node's status that is shown.
@@ -85,7 +93,7 @@ struct Report {
 
 /// Prints the risks that a node names, and returns their number.
 fn print_risks(api: &Api) -> Result<usize, ApiError> {
-    let report: Report = api.parsed(&api.status_text(STATUS_WITHIN)?)?;
+    let report: Report = api.get("status")?;
     let Report { name, cluster, version, verdict, risks } = report;
     let risks = risks.ok_or_else(|| {
         ApiError::NoNode(format!(
@@ -94,6 +102,9 @@ fn print_risks(api: &Api) -> Result<usize, ApiError> {
     })?;
     if verdict == Verdict::Joining {
         print_line(format!("{name} has not joined its cluster: check again when it has"));
+    }
+    if matches!(verdict, Verdict::Down | Verdict::Split) {
+        print_line(format!("{name} does not reach every member: check again when it does"));
     }
     let found = match risks.len() {
         0 => "no known risk".to_owned(),

@@ -167,7 +167,13 @@ impl Transport for Wire {
         if let Some(left) = timeout.for_read().not_zero() {
             self.socket.set_read_timeout(*left)?;
         }
-        let count = self.socket.read(self.buffers.input_append_buf())?;
+        let count = loop {
+            match self.socket.read(self.buffers.input_append_buf()) {
+                // A read with a time limit ends so when a stopped process is continued.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => break read?,
+            }
+        };
         self.buffers.input_appended(count);
         Ok(count > 0)
     }

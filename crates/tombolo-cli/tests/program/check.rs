@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Node, Process, addresses, free_ports, tombolo, wait_until_whole};
+use crate::common::{Node, Process, addresses, free_ports, tombolo, wait_until, wait_until_whole};
 
 const WORD: &str = "a-word-that-is-long-enough";
 
@@ -105,6 +105,18 @@ fn the_risks_of_a_running_node_are_printed_with_their_remedies() {
     let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
     assert!(code == 1 && text.contains("Redis clients on") && text.ends_with(&lines), "{text}");
     assert_eq!(run(tombolo().args(["check", "--http", "localhost:1"])).0, 2);
+}
+
+#[test]
+fn a_node_that_refuses_the_check_does_not_pass_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let users = folder.path().join("users.acl");
+    fs::write(&users, format!("user default off\nuser admin on >{WORD} ~* +@all")).unwrap();
+    let node = Node::start("n1", &["--acl-file", users.to_str().unwrap()]);
+    wait_until("the check fails for the login", || {
+        let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
+        code == 1 && text.contains("does not tell its risks")
+    });
 }
 
 #[track_caller]

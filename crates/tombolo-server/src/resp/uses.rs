@@ -179,7 +179,7 @@ pub(crate) fn risks(node: &Node) -> Vec<Risk> {
             ),
             remedy: format!(
                 "Move the {name} to a strict table: after `TOMBOLO CREATE {name} CONSISTENCY \
-                 strict INDEX 7`, their clients select database 7."
+                 strict INDEX N`, with a free number N, their clients select database N."
             ),
         })
     };

@@ -91,7 +91,8 @@ impl NodeBuilder {
         if self.is_open() {
             return Err(StartError::Open(self.listen));
         }
-        let lacks_expect = !self.discovery.is_empty() && self.begin.expect.is_none();
+        let lacks_expect =
+            !self.discovery.is_empty() && self.begin.expect.is_none() && self.begin.after.is_some();
         let (backends, expected) = self.backends()?;
         let name = self.name.take().unwrap_or_else(|| default_name(&address));
         check_name(&name)?;

@@ -17,7 +17,8 @@ pub(crate) struct Profile {
     pub(crate) functions: Vec<u32>,
     /// True if the node has a data directory. `None` for a node of level 15.
     pub(crate) has_data_dir: Option<bool>,
-    /// True if the node has a discovery back-end, and no [`expect`](crate::NodeBuilder::expect).
+    /// True if the node has a discovery back-end, and may begin a cluster without
+    /// [`expect`](crate::NodeBuilder::expect).
     pub(crate) lacks_expect: bool,
 }
 

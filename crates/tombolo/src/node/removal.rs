@@ -50,7 +50,7 @@ impl Node {
             let text = format!("{name} is this node; ask another node to remove it");
             return Err(AdminError::Cluster(text));
         }
-        let is_member = self.other_members(|_| true).iter().any(|member| member == name);
+        let is_member = self.status().members.iter().any(|member| member.name == name);
         let had_seat = self.handle.strict.retire(name).await?;
         let forgotten = async {
             let mut told = None;

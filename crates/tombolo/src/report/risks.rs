@@ -66,7 +66,8 @@ fn no_data_dir(status: &Status, profiles: &Profiles) -> Option<Risk> {
         return None;
     }
     let names = some_of(&lacking);
-    let danger = if lacking.len() == status.members.len() {
+    let present = status.members.iter().filter(|member| member.state != MemberState::Left);
+    let danger = if lacking.len() == present.count() {
         "No node has a data directory. All data is lost when all nodes stop, as in a power cut."
             .to_owned()
     } else {
