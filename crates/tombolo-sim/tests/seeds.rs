@@ -44,6 +44,8 @@ fn the_oracles_allow_what_the_rules_do() {
         (65_301_952_804_016, "a list is shortened just before it expires, and then watched"),
         (51_720_043_883_372, "a full cache restores a lifetime, and reclaims it to make room"),
         (158_338_516_458_646, "a value goes with its owner before it meets an older one"),
+        (43_147_352_412, "an increment takes over an expiry that its transaction then changes"),
+        (43_147_367_944, "the member of a later epoch wins, and has expired"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;

@@ -36,8 +36,8 @@ pub(crate) struct Item {
 pub(crate) enum Effect {
     /// A member is written, and takes the place of what the writer saw of it.
     Put(Type, Member),
-    /// An amount is added to the member with this name.
-    Add(Type, String, i64),
+    /// An amount is added to the member with this name, while the key has this expiry.
+    Add(Type, String, i64, Option<u64>),
     /// The member with this name is removed.
     Remove(Type, String),
     /// A string or a field keeps its value, and gets the expiry of this member.
@@ -146,7 +146,7 @@ impl Content {
     pub(super) fn add(&mut self, key: &str, of: Type, sum: Member, amount: i64) {
         let name = sum.name.clone();
         self.store(key, of, sum);
-        self.note(key, Effect::Add(of, name, amount));
+        self.note(key, Effect::Add(of, name, amount, self.keys[key].expires));
     }
 
     /// Inserts an element into a list. Returns the length of the list.

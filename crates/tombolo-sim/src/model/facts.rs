@@ -157,7 +157,7 @@ impl Facts {
                 }
                 self.all.push(fact(of, name, What::Value(value), expires));
             }
-            Effect::Add(of, name, amount) => {
+            Effect::Add(of, name, amount, taken) => {
                 let field = after.and_then(|item| Some(&item.members[item.position(&name)?]));
                 let expires = field.and_then(|field| field.expires);
                 for at in self.seen(commits, of, &name) {
@@ -173,6 +173,10 @@ impl Facts {
                 self.all.push(fact(of, name, What::Increment(amount), expires));
                 // The increments of a number take over the expiry of its base value.
                 if of == Type::String {
+                    // A later command of the transaction may have given the key another expiry.
+                    if taken.is_some() && taken != key_expires {
+                        self.expiries.push(Expiry { by, deadline: taken, is_explicit: false });
+                    }
                     self.expiries.push(Expiry { by, deadline: key_expires, is_explicit: false });
                 }
             }
@@ -355,10 +359,15 @@ impl Facts {
         old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
     }
 
-    /// Tests if a concurrent value of the fact's member may be the later one.
-    fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
+    /// Tests if a concurrent value of the fact's member that `counts` may be the later one.
+    fn is_outranked(
+        &self,
+        commits: &[Commit],
+        fact: &Fact,
+        counts: impl Fn(&Fact) -> bool,
+    ) -> bool {
         let is_value = |fact: &Fact| fact.of != Type::List && matches!(fact.what, What::Value(_));
-        self.all.iter().any(|other| {
+        self.all.iter().filter(|other| counts(other)).any(|other| {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
                 && !commits[fact.by].outranks(&commits[other.by])
@@ -396,10 +405,19 @@ impl Facts {
         {
             return Verdict::Expired;
         }
+        // After an alteration, the winner may be the older value, and end with an earlier deadline.
+        let epoch = |it: &Fact| commits[it.by].stamps.start().0;
+        let has_won_and_ended = |it: &Fact| {
+            (it.is_part() && epoch(it) > epoch(fact))
+                && (reader.knows[it.by] > Known::No && !it.is_removed_for(commits, reader.knows))
+                && self.may_expire(commits, it, reader.latest)
+        };
         let is_open = reader.knows[fact.by] != Known::Wholly
             || !self.is_untouched(commits, fact, reader.latest)
+            || self.is_outranked(commits, fact, has_won_and_ended)
             || fact.may_be_freed
-                && (self.may_have_lost(commits, fact) || self.is_outranked(commits, fact));
+                && (self.may_have_lost(commits, fact)
+                    || self.is_outranked(commits, fact, |_| true));
         if is_open { Verdict::Open } else { Verdict::Stays }
     }
 }
