@@ -265,6 +265,7 @@ pub trait Interpreter: Send + Sync {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::announcements::Announcement;
     use crate::encoding::StreamId;
     use crate::list::End;
     use crate::operation::{Edit, Expect, Expiry};
@@ -354,5 +355,27 @@ mod tests {
             TransactionError::NoGroup,
         ];
         assert_frozen("errors", &encode(&errors));
+    }
+
+    #[test]
+    fn the_errors_of_level_16_are_frozen() {
+        let errors = [
+            TransactionError::Undecided,
+            TransactionError::Spared,
+            TransactionError::OnlySets,
+            TransactionError::NoLeases,
+            TransactionError::NoLease,
+            TransactionError::TooManyLeases,
+            TransactionError::NeedsUpgrade,
+        ];
+        assert_frozen("errors-16", &encode(&errors));
+    }
+
+    #[test]
+    fn withdrawals_and_announcements_are_frozen() {
+        assert_frozen("withdrawal", &Call::withdrawal(300));
+        let announcement = Announcement { class: b'g', name: "del", key: b"key" };
+        assert_frozen("announcement", &encode(&announcement));
+        assert_frozen("announcement-key", Announcement::RECORD);
     }
 }

@@ -218,6 +218,7 @@ fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tombolo_core::{Dot, Mark, Stamp};
 
     include!("../frozen/check.rs");
 
@@ -227,5 +228,17 @@ mod tests {
         let keys = [(b"key"[..].into(), seen)].into();
         let reads = Reads { keys, is_torn: true, checked: Some([(4, 5)].into()), leader: Some(6) };
         assert_frozen("reads", &postcard::to_extend(&reads, Vec::new()).unwrap());
+    }
+
+    #[test]
+    fn the_hash_of_siblings_is_frozen() {
+        let siblings = [1, 2].map(|origin| Entry {
+            dot: Dot { origin: Incarnation(origin), seq: 3 },
+            stamp: Stamp(4),
+            mark: Mark::default(),
+            expires: None,
+            value: Some(b"value"[..].into()),
+        });
+        assert_frozen("read-siblings", &of_conflict(b"key", &siblings).to_be_bytes());
     }
 }

@@ -357,11 +357,14 @@ mod tests {
         };
         let member = Listed { name: "n1".into(), votes: true, up: false, lag: Some(6) };
         let last_entry = Some(log_id::<Types>(7, 8, 9));
-        let condition = Condition { applied: 10, ..Condition::default() };
+        let dismissed = ["n2".to_owned()].into();
+        let condition =
+            Condition { wants_successor: true, dismissed, applied: 10, has_zone: false };
         let hello =
             Hello { standing, leads: Some(vec![member]), has_leader: true, last_entry, condition };
         let message = Message::Hello(Box::new(hello));
         check("raft-hello", &message);
+        assert_frozen("raft-hello-with-condition", &message.encode());
         let applied = |bytes: &[u8]| match Message::decode(bytes) {
             Some(Message::Hello(hello)) => hello.condition.applied,
             _ => panic!("it is no hello"),

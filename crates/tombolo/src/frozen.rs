@@ -1,10 +1,11 @@
-//! Typed records and hashes, on which all nodes and all files must agree.
+//! Typed records, leases, profiles and hashes, on which all nodes and all files must agree.
 
 use crate::codec::Codec;
+use crate::mesh::profile::Profile;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use tombolo_core::{ClientLease, LeaseId, fingerprint_of, fragment_of, part_of};
 use tombolo_core::{Dot, EntryRef, Incarnation, Kind, Mark, Millis, NodeId, Stamp, TableId};
-use tombolo_core::{fingerprint_of, fragment_of, part_of};
 use tombolo_wire::hello::Secret;
 
 include!("../frozen/check.rs");
@@ -63,4 +64,33 @@ fn hashes_are_frozen() {
         value: Some(b"value"),
     };
     check("fingerprint", fingerprint_of(key, &entry).unwrap());
+}
+
+#[test]
+fn the_records_of_a_lease_are_frozen() {
+    let id = LeaseId::parse(b"5f0c19e2ab").unwrap();
+    assert_frozen("lease-keys", id.records().as_flattened());
+    assert_frozen("lease-owner", &id.owner().0.to_be_bytes());
+    assert_frozen("lease-keeper", &id.keeper().0.to_be_bytes());
+    let lease = ClientLease { span: 1, user: 2, until: Millis(3), witness: None };
+    assert_frozen("lease-grant", lease.grant().as_flattened());
+    assert_frozen("lease-term", &lease.term());
+}
+
+#[test]
+fn the_profile_is_frozen() {
+    // Two samples tell three flags apart.
+    for is_new in [false, true] {
+        let profile = Profile {
+            is_new,
+            zone: Some("east/a".into()),
+            strict_numbers: vec![200],
+            can_keep_log: true,
+            functions: vec![Profile::number_of("mine")],
+            has_data_dir: Some(true),
+            lacks_expect: false,
+        };
+        assert_frozen(&format!("profile-{is_new}"), &profile.encode());
+        assert_eq!(Profile::decode(&profile.encode()), profile);
+    }
 }

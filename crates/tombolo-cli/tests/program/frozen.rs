@@ -13,10 +13,11 @@ use tombolo_cli::client::{Api, Client};
 use crate::common::{Node, PATIENCE, free_ports, tombolo, wait_until, wait_until_whole};
 
 /// The tables of a sample that hold keys of every type, with their declarations.
-const DATABASES: [&str; 3] = [
+const DATABASES: [&str; 4] = [
     "eventual POLICY newest",
     "ordered POLICY newest CONSISTENCY ordered MAX_MEMORY 99000000 EVICT volatile-ttl INDEX 7",
-    "strict POLICY newest CONSISTENCY strict",
+    "strict POLICY newest CONSISTENCY strict INDEX 8",
+    "zonal POLICY newest CONSISTENCY zonal",
 ];
 
 /// The tables of a sample that hold one string. They have all other kinds, policies and options.
@@ -32,7 +33,7 @@ const TABLES: [&str; 9] = [
     "yield POLICY yield_island",
 ];
 
-/// Commands that write every type. The expiries are in the year 2200.
+/// Commands that write every type. The expiries and the ids in `once` are in the year 2200.
 const WRITES: &str = "SET string v; SET expiring v PXAT 7258118400000; SET deleted v; DEL deleted; \
     SET renewed v; PEXPIREAT renewed 7258118400001; INCRBY counter 5; DECR counter; \
     INCRBYFLOAT float 0.5; HSET hash a 1 b 2 c 3; HINCRBY hash a 4; HDEL hash c; \
@@ -42,21 +43,27 @@ const WRITES: &str = "SET string v; SET expiring v PXAT 7258118400000; SET delet
     GEOADD places 13.4 52.5 a; XADD stream 1-1 f 1; XADD stream 2-1 f 2; XADD stream 3-1 f 3; \
     XADD stream 4-1 f 4; XADD stream 5-1 f 5; XGROUP CREATE stream g 0; \
     XREADGROUP GROUP g c COUNT 3 STREAMS stream >; XACK stream g 1-1; XTRIM stream MINID 2; \
-    XDEL stream 4-1";
+    XDEL stream 4-1; INCRBYFLOAT exact 0.1; INCRBYFLOAT exact 0.2; HINCRBYFLOAT hash d -0.1; \
+    XADD once 7258118400000-1 f 1; XCFGSET once IDMP-DURATION 900 IDMP-MAXSIZE 9; \
+    XADD once IDMP p m * f 2; XADD once IDMPAUTO q * f 3; XADD once IDMP p m * f 2; \
+    XGROUP CREATE once g 0; XREADGROUP GROUP g c COUNT 2 STREAMS once >; \
+    XNACK once g FAIL IDS 1 7258118400000-1";
 
 /// Commands that fill the server's own tables, and commands that show them. Tabs stand for spaces
 /// inside of a word.
 const OWN_WRITES: &str = "ACL SETUSER ada on >secret ~app:* &news +@read -keys (%W~log +set); \
     SCRIPT LOAD return(1); \
     FUNCTION LOAD #!lua\tname=frozen\nredis.register_function('seven',function()return(7)end)";
-const OWN_READS: &str =
-    "ACL GETUSER ada; FCALL seven 0; EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0";
+const OWN_READS: &str = "ACL GETUSER ada; FCALL seven 0; \
+    EVALSHA 930269f31393d0be681588b6ab08dccee7d6bb67 0; \
+    TOMBOLO CREATE again POLICY lua(seven@9bfc500eccf8205bf013); TOMBOLO DROP again";
 
 const READS: &str = "DBSIZE; MGET string expiring deleted renewed counter float; \
     PEXPIRETIME expiring; PEXPIRETIME renewed; HMGET hash a b c; HPEXPIRETIME hash FIELDS 2 a b; \
     SMEMBERS set; PEXPIRETIME set; ZRANGE sorted 0 -1 WITHSCORES; LRANGE list 0 -1; \
     PFCOUNT unique; BITPOS bits 1; GEOHASH places a; XRANGE stream - +; XPENDING stream g; \
-    XREADGROUP GROUP g c STREAMS stream >";
+    XREADGROUP GROUP g c STREAMS stream >; GET exact; HGET hash d; XINFO STREAM once; \
+    XPENDING once g; XADD once IDMP p m * f 2; XADD once IDMPAUTO q * f 3";
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../frozen")
@@ -137,7 +144,9 @@ fn sample(dir: &Path) -> Node {
         run(&large);
         contents(dir).keys().any(|file| file.ends_with("snapshot"))
     });
-    run(&format!("TOMBOLO CREATE late POLICY newest CONSISTENCY strict; SELECT late; {WRITES}"));
+    run("TOMBOLO CREATE gone CONSISTENCY strict; TOMBOLO DROP gone");
+    run("TOMBOLO CREATE late POLICY newest CONSISTENCY strict INDEX 9");
+    run(&format!("TOMBOLO ALTER late MAX_MEMORY 98000000; SELECT late; {WRITES}"));
     node
 }
 
@@ -145,8 +154,9 @@ fn sample(dir: &Path) -> Node {
 fn record(node: &Node, folder: &Path, more: &str) {
     let databases = DATABASES.into_iter().chain(["late"]);
     let databases = databases.map(|table| format!("SELECT {}; {more}{READS}", name(table)));
+    let numbers = [9, 8, 7].map(|number| format!("SELECT {number}; DBSIZE"));
 
-    let commands = databases.chain([format!("SELECT 7; DBSIZE; {OWN_READS}")]).collect::<Vec<_>>();
+    let commands = databases.chain(numbers).chain([OWN_READS.to_owned()]).collect::<Vec<_>>();
     let replies = ask(node, commands.iter().flat_map(|commands| commands.split("; ")));
     fs::write(folder.join("replies.txt"), replies).unwrap();
     fs::write(folder.join("tables.txt"), declarations(node)).unwrap();
@@ -180,10 +190,8 @@ const BEFORE_THE_HIGHEST: &str = "0.2.0";
 fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
     let folders = folders("protocol");
     let (lowest, highest) = tombolo::Node::PROTOCOLS.into_inner();
-    // The highest version is frozen only by its release.
-    let is_released = env!("CARGO_PKG_VERSION") != BEFORE_THE_HIGHEST;
     assert!(folders.contains_key(&lowest));
-    assert!(folders.contains_key(&highest) || !is_released, "run frozen/add");
+    assert!(folders.contains_key(&highest), "run frozen/add");
     for folder in folders.values() {
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
@@ -218,15 +226,50 @@ fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
     }
 }
 
+/// `assert_frozen` reads only the newest folder, so this extends its checks to the older ones.
+#[test]
+fn the_newest_protocol_has_all_frozen_bytes_of_the_older_ones() {
+    let mut folders = folders("protocol");
+    let newest = folders.pop_last().unwrap().1;
+    // Other tests are still writing the file.
+    if is_new(&newest) {
+        return;
+    }
+    let read = |folder: &Path| fs::read_to_string(folder.join("bytes.txt")).unwrap();
+    let kept = read(&newest);
+    for (level, folder) in folders {
+        for line in read(&folder).lines() {
+            assert!(kept.lines().any(|it| it == line), "level {level} is spoken, and needs {line}");
+        }
+    }
+}
+
+#[test]
+fn the_files_of_sites_and_of_a_removal_keep_their_form() {
+    let dir = tempfile::tempdir().unwrap();
+    let sites = dir.path().join("sites");
+    fs::write(&sites, "n2\twest\n").unwrap();
+    let arguments = ["--data-dir", dir.path().to_str().unwrap(), "--zone", "east/a"];
+    let mut node = Node::start("n1", &arguments);
+    node.wait_until_ready();
+    node.process.signal(Signal::TERM);
+    assert!(node.process.wait().success());
+    assert_eq!(fs::read_to_string(sites).unwrap(), "n1\teast\nn2\twest\n");
+
+    fs::write(dir.path().join("removed"), "").unwrap();
+    start(dir.path()).process.wait_for_output("was removed");
+}
+
 #[test]
 fn all_frozen_backups_are_restored() {
+    let of_levels = folders("backup-of-level");
     let folders = folders("backup");
     let backup = |node: &Node, verb, file: &Path| {
         succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
     };
     assert!(!folders.is_empty());
     let released = root().join(format!("release-{BEFORE_THE_HIGHEST}"));
-    for folder in folders.values().chain([&released]) {
+    for folder in folders.values().chain(of_levels.values()).chain([&released]) {
         let file = folder.join("tables.backup");
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();

@@ -383,6 +383,8 @@ fn write(value: Versioned, bytes: &mut Bytes<'_>) {
 mod tests {
     use super::*;
 
+    include!("../../frozen/check.rs");
+
     const ONE: Total = Total { exact: Decimal { whole: 1, fraction: 0 }, part: 0.0 };
 
     fn whole(sum: Sum) -> Option<i128> {
@@ -430,5 +432,15 @@ mod tests {
     fn the_name_of_a_sum_tells_its_writer() {
         let name = Sum::name(b"field", 6, Incarnation(7), 8);
         assert_eq!(Sum::writer(&name), Incarnation(7));
+    }
+
+    #[test]
+    fn sums_with_fractions_are_frozen() {
+        let total = Total { exact: Decimal::parse(b"-4.0625").unwrap(), part: 0.5 };
+        let sum = Sum::default().increased(total, 3, 3);
+        let reopened = sum.reset().increased(total, 4, 3);
+        assert_frozen("sum", &sum.to_bytes());
+        assert_frozen("sum-reopened", &reopened.to_bytes());
+        assert_frozen("sum-folded", &reopened.sealed(2).folded(total).to_bytes());
     }
 }

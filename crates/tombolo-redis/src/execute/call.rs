@@ -199,10 +199,13 @@ mod tests {
     use super::*;
     use crate::execute::header::Source;
     use crate::execute::notes::{Called, Message, Refusal};
+    use crate::execute::{Announces, Errand, Manners, Ticket, Yields};
     use crate::protocol::Protocol;
     use std::time::Duration;
 
     include!("../../frozen/check.rs");
+
+    const TICKET: Ticket = Ticket { rank: Some(4), node: 5, id: 6 };
 
     #[test]
     fn calls_and_their_answers_are_frozen() {
@@ -235,5 +238,41 @@ mod tests {
         for trailer in [done, Trailer::Elsewhere(1), Trailer::Long, Trailer::Failed("no".into())] {
             assert_frozen("redis-answer", &trailer.append_to(b"+OK\r\n".to_vec()));
         }
+    }
+
+    #[test]
+    fn manners_and_their_answers_are_frozen() {
+        for (announces, yields) in [
+            (Announces::Effects, Yields::ToAll),
+            (Announces::Commands, Yields::ToNobody),
+            (Announces::Move, Yields::ToMoves),
+            (Announces::Copy, Yields::ToAll),
+            (Announces::Nothing, Yields::ToAll),
+        ] {
+            let manners = Manners {
+                announces,
+                unwanted: Manners::bit_of(b'g'),
+                yields,
+                table: Manners::number_of("carts"),
+                user: 3,
+                ticket: Some(TICKET),
+            };
+            let header = Header { manners, max_reply: 7, ..Header::default() };
+            assert_frozen(&format!("redis-manners-{announces:?}"), Call::new(&header).bytes());
+        }
+        let waiting = Trailer::Waiting(vec![5], Notes::default(), 6);
+        assert_frozen("redis-answer-waiting", &waiting.append_to(b"+OK\r\n".to_vec()));
+        assert_frozen("redis-answer-behind", &Trailer::Behind.append_to(Vec::new()));
+    }
+
+    #[test]
+    fn errands_are_frozen() {
+        let errands = [
+            Errand::Renew { table: 1, ticket: TICKET, keys: vec![vec![2]], line: vec![3] },
+            Errand::Hold { table: 1, ticket: TICKET, key: vec![2] },
+            Errand::Leave(1),
+        ];
+        assert_frozen(Errand::PROCEDURE, &errands.map(|errand| errand.encode()).concat());
+        assert_frozen("redis-errand-busy", Errand::BUSY);
     }
 }

@@ -4,6 +4,7 @@
 //! in `frozen/`, so that it does not suffice to correct them here.
 
 mod handshake;
+mod level16;
 mod topics;
 
 use std::sync::Arc;
@@ -222,15 +223,11 @@ fn every_kind_and_policy() {
         (Policy::Resolve("carts".to_owned()), "19", "06 05 6361727473"),
         (Policy::Ignore, "13", "07"),
         (Policy::YieldIsland, "13", "08"),
+        (Policy::Lua("f@1".to_owned()), "17", "09 03 664031"),
     ];
-    // Level 16 is frozen only by its release.
-    let lua = Declaration { policy: Policy::Lua("f@1".to_owned()), ..Declaration::default() };
-    let mut out = Vec::new();
-    encode_message(&mut out, &declare(lua, Vec::new()));
-    assert_eq!(out, hex("17000000 02 05 7573657273 01 09 03 664031 01 01 00 01 00 00 00 00 00 01"));
     for policy in (0..=u8::MAX).filter_map(Policy::numbered) {
         let number = policy.facts().number;
-        let has_case = number == 9 || cases.iter().any(|(case, ..)| case.facts().number == number);
+        let has_case = cases.iter().any(|(case, ..)| case.facts().number == number);
         assert!(has_case, "the policy {policy} has no golden bytes here");
     }
     for (policy, length, golden) in cases {

@@ -245,6 +245,7 @@ impl Strict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::strict::catalog::{Change, Facts, Outcome, Void};
 
     include!("../../frozen/check.rs");
 
@@ -263,6 +264,58 @@ mod tests {
         ];
         assert_frozen("strict-messages", &encode(&messages));
         assert_frozen("strict-refusals", format!("{:?}", &Refused::ALL[..6]).as_bytes());
+    }
+
+    #[test]
+    fn commands_and_messages_of_level_16_are_frozen() {
+        let commands = [
+            Command::Adopt(vec![&b"table"[..]]),
+            Command::Round { reign: 1, table: 2 },
+            Command::Change { reign: 1, request: (2, 3) },
+        ];
+        assert_frozen("strict-commands-16", &encode(&commands));
+        let messages = [
+            Message::Change { reign: 1, number: 2 },
+            Message::Await { number: 1, version: 2 },
+            Message::Names { names: vec!["table".into()], numbers: vec![200] },
+            Message::Time(Told { time: 1, offset: -2 }),
+            Message::Removed,
+        ];
+        assert_frozen("strict-messages-16", &encode(&messages));
+        assert_frozen("strict-refusals-16", format!("{:?}", &Refused::ALL[6..8]).as_bytes());
+    }
+
+    #[test]
+    fn the_catalog_and_its_changes_are_frozen() {
+        let facts = Facts {
+            version: 1,
+            numbers: [(200, 300)].into(),
+            reserved: [(400, 201)].into(),
+            seats: [(2, "n1".into())].into(),
+            retired: [3].into(),
+            offset: -4,
+        };
+        assert_frozen("strict-catalog", &encode(&facts));
+        let changes = [
+            Change::Create { table: vec![1], number: Some(200), reservation: Some(3) },
+            Change::Number { table: 1, number: 200, reservation: Some(3) },
+            Change::Alter(vec![1]),
+            Change::Drop(1),
+            Change::Reserve { token: 1, number: 200 },
+            Change::Release(1),
+            Change::Retire { seats: [1].into(), after: Some(2) },
+            Change::Offset(-1),
+            Change::Seats(facts.seats),
+        ];
+        assert_frozen("strict-changes", &encode(&changes));
+        let outcomes: [Outcome; 5] = [
+            Ok(1),
+            Err(Void::Mismatch(vec![1])),
+            Err(Void::Taken("table".into())),
+            Err(Void::Full),
+            Err(Void::Outdated),
+        ];
+        assert_frozen("strict-outcomes", &encode(&outcomes));
     }
 
     #[test]

@@ -62,8 +62,10 @@ impl Head<'_> {
 mod tests {
     use super::*;
 
+    include!("../../frozen/check.rs");
+
     #[test]
-    fn heads_have_the_bytes_that_the_protocol_describes() {
+    fn envelopes_are_frozen_as_the_protocol_describes_them() {
         let routed = |step| Head::Routed { path: vec![7, 8].into(), step };
         let item = |kind| routed(Step::Item { number: 9, kind });
         let heads: [(_, &[u8]); 7] = [
@@ -77,6 +79,7 @@ mod tests {
         ];
         for (head, bytes) in heads {
             assert_eq!(postcard::to_stdvec(&head).unwrap(), bytes);
+            assert_frozen("topic-envelope", &head.packet(b"item"));
         }
     }
 }

@@ -1,0 +1,74 @@
+//! The frames that level 16 has added.
+
+use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes, check, declare, sync};
+use tombolo_core::{
+    Ask, Chunk, Consistency, Declaration, Dot, DotSet, Dots, EntryRef, Incarnation, LiveSet, Mark,
+    Millis, OpRef, Stamp, SyncBody, SyncEnd,
+};
+use tombolo_wire::{Frame, decode_frame, encode_op};
+
+/// A set of one small number, without that number.
+const SET: &str = "0100000000000000 00000000 3a300000 01000000 0000 0000 10000000";
+
+fn dots(origin: Incarnation, seq: u64) -> Dots {
+    Dots::from([(origin, DotSet::from_iter([seq]))])
+}
+
+#[test]
+fn declare_zonal() {
+    let zonal = Declaration { consistency: Consistency::Zonal, ..Declaration::default() };
+    check(
+        declare(zonal, Vec::new()),
+        "13000000 02 05 7573657273 01 01 01 01 00 01 03 00 00 00 00 01",
+    );
+}
+
+#[test]
+fn an_op_that_reclaims() {
+    let dot = Dot { origin: SENDER, seq: 9 };
+    let mark = Mark { original: Some(ORIGINAL), ..Mark::default() };
+    let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: Some(Millis(2)), value: None };
+    let replaces = [Dot { origin: OTHER, seq: 3 }];
+    let op = OpRef { key: b"k", entry, replaces: &replaces, after: &[], request: None };
+    let mut out = Vec::new();
+    encode_op(&mut out, TABLE, &op);
+    assert_bytes(
+        &out,
+        "4c000000 01 22 01000000 01000000 a100000000000000 0900000000000000 0100000000000000 \
+         0200000000000000 00 5200000000000000 0300000000000000 \
+         6300000000000000 6400000000000000 6b",
+    );
+    let mut scratch = Vec::new();
+    assert_eq!(decode_frame(&out[4..], SENDER, &mut scratch), Ok(Frame::Op { table: TABLE, op }));
+}
+
+#[test]
+fn sync_steps_with_reclaimed_dots() {
+    let reclaimed = format!("01 5200000000000000 {SET} 0700");
+    check(
+        sync(SyncBody::Ask(Ask { reclaimed: dots(OTHER, 7), ..Ask::default() })),
+        &format!("37000000 05 a100000000000000 02 06 {reclaimed} 00 00 00 00 01"),
+    );
+    check(
+        sync(SyncBody::Chunk(Chunk { reclaimed: dots(OTHER, 7), ..Chunk::default() })),
+        &format!("36000000 05 a100000000000000 02 0a {reclaimed} 00 00 00 00"),
+    );
+    let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([5]) }];
+    let end = SyncEnd { live, removed_ahead: dots(SENDER, 6), reclaimed: dots(OTHER, 7) };
+    check(
+        sync(SyncBody::Done(end)),
+        &format!(
+            "80000000 05 a100000000000000 02 07 01 5100000000000000 {SET} 0500 \
+             01 5100000000000000 {SET} 0600 {reclaimed}"
+        ),
+    );
+}
+
+#[test]
+fn sync_offer_and_full() {
+    check(sync(SyncBody::Offer), "0b000000 05 a100000000000000 02 08");
+    check(
+        sync(SyncBody::Full { missing: 0x0102 }),
+        "13000000 05 a100000000000000 02 09 0201000000000000",
+    );
+}
