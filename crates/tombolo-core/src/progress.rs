@@ -1,6 +1,6 @@
 //! Replication progress of each linked peer (rules 3 and 6).
 
-use crate::clock::Dot;
+use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::Store;
@@ -20,6 +20,9 @@ pub struct Peers {
     doubted: BTreeSet<Incarnation>,
     /// Peers in other sites, if the table is zonal (rule 21).
     far: BTreeSet<Incarnation>,
+    /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
+    /// once all peers have reported it.
+    gap: VersionVector,
 }
 
 impl Peers {
@@ -135,6 +138,16 @@ impl Peers {
     /// The peers in other sites of a zonal table.
     pub fn far(&self) -> &BTreeSet<Incarnation> {
         &self.far
+    }
+
+    /// Sets the writes that a peer may get only by a sync, behind later ops.
+    pub fn set_gap(&mut self, writes: VersionVector) {
+        self.gap = writes;
+    }
+
+    /// The writes that a peer may get only by a sync, behind later ops.
+    pub fn gap(&self) -> &VersionVector {
+        &self.gap
     }
 
     /// Returns true if writers wait for `peer` when it is linked.

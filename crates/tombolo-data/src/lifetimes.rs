@@ -11,14 +11,14 @@ use tombolo_core::{Change, Millis, Original, Stamp, Store, Table};
 /// be somewhere without it, and never expire:
 ///
 /// - An absent node may have the lifetime. Its island may empty the collection, and delete that.
-/// - The lifetime is on its way from another site. The member may reach a third site before it.
+/// - The lifetime is on its way from another site, or in a sync. The member's op may overtake it.
 pub(crate) fn repeat<S: Store>(
     writes: &mut Writes,
     table: &Table<S>,
     records: &dyn Records,
     now: Millis,
 ) {
-    if !table.lacks_members() && !table.has_far_peers() {
+    if !table.lacks_members() && !table.may_overtake_any() {
         return;
     }
     let changes = writes.iter().map(|(record, write)| (record, write.change(record, None)));
@@ -36,9 +36,7 @@ pub(crate) fn repeat<S: Store>(
         };
         // Of concurrent lifetimes the greatest counts. The newest may only repeat an old one.
         let counts = records.collection(key, now).and_then(|found| found.lifetime());
-        let is_crossing =
-            table.has_far_peers() && dot.origin != table.me() && dot.seq > table.stable(dot.origin);
-        let is_due = counts != newest || table.absent_may_have(dot) || is_crossing;
+        let is_due = counts != newest || table.absent_may_have(dot) || table.may_overtake(dot);
         let due = counts.filter(|lifetime| is_due && lifetime.expires().is_some());
         repeated.extend(due.map(|lifetime| (record, lifetime)));
     }

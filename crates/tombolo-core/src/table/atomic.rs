@@ -24,6 +24,9 @@ impl<S: Store> Table<S> {
     pub fn set_duty(&mut self, duty: Duty) {
         self.content.replica_mut().set_leads(duty.serves);
         self.content.set_notes_foreign(self.is_ordered && duty.serves);
+        if duty.far_leaders.iter().any(|leader| !self.duty.far_leaders.contains(leader)) {
+            self.peers.set_gap(self.seen());
+        }
         self.duty = duty;
     }
 

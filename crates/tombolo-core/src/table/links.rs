@@ -26,7 +26,32 @@ impl<S: Store> Table<S> {
         if self.has_far_peers() {
             self.content.replica_mut().note_unrelayed();
         }
+        self.peers.set_gap(self.seen());
         self.last_written()
+    }
+
+    /// Returns false if [`Table::may_overtake`] is false for every write.
+    pub fn may_overtake_any(&self) -> bool {
+        self.has_far_peers() || !self.peers.gap().is_empty()
+    }
+
+    /// Returns true if a linked peer may apply this node's next op long before the write `dot`,
+    /// which is on its way between two other sites, or waits for a sync.
+    pub fn may_overtake(&self, dot: Dot) -> bool {
+        let is_crossing =
+            self.has_far_peers() && dot.origin != self.me() && dot.seq > self.stable(dot.origin);
+        is_crossing || self.peers.gap().covers(dot) && !self.all_have_reported(dot)
+    }
+
+    fn all_have_reported(&self, dot: Dot) -> bool {
+        self.peers.iter().all(|(peer, _)| self.has_reported(peer, dot))
+    }
+
+    fn forget_filled_gap(&mut self) {
+        if self.peers.gap().iter().all(|(origin, seq)| self.all_have_reported(Dot { origin, seq }))
+        {
+            self.peers.set_gap(VersionVector::default());
+        }
     }
 
     /// Returns true if our ops go to `peer`.
@@ -45,6 +70,7 @@ impl<S: Store> Table<S> {
     pub fn detach(&mut self, peer: Incarnation) {
         self.content.replica_mut().reclaimed_mut().disturb();
         self.peers.detach(peer);
+        self.forget_filled_gap();
         self.early.forget(peer);
         self.responses.close(peer);
         self.syncs.forget(peer);
@@ -205,8 +231,9 @@ impl<S: Store> Table<S> {
         if self.syncs.has_refused(about) && changes.iter().any(is_news) {
             self.syncs.on_offer(about);
         }
+        self.stability.on_report(about, changes, fingerprint, self.content.replica(), now);
+        self.forget_filled_gap();
         let replica = self.content.replica();
-        self.stability.on_report(about, changes, fingerprint, replica, now);
         // Ops of a linked origin come by its own link, and a gap among them is noticed there.
         let is_unseen = |origin, seq| seq > replica.origins().seen(origin) && origin != me;
         changes.iter().any(|(origin, seq)| is_unseen(origin, seq) && !self.gets_ops(origin))

@@ -144,14 +144,71 @@ fn a_table_that_becomes_ordered_has_one_leader_at_once() {
     );
 }
 
+/// Two writes that add to the same key, for several types.
+const ADDITIONS: [[&str; 2]; 4] = [
+    ["INCRBY k0 1", "INCRBY k0 2"],
+    ["SADD k0 a", "SADD k0 b"],
+    ["HSET k0 a 1", "HSET k0 b 2"],
+    ["RPUSH k0 a", "RPUSH k0 b"],
+];
+
+/// Otherwise a limiter goes on counting there after its deadline, and then never expires.
+#[test]
+fn a_new_member_that_overtakes_a_sync_takes_the_expiry_of_its_key_along() {
+    let gaps = [["overflow 0 1", "resume 0 1"], ["unlink 0 1", "link 0 1"]];
+    // In an eventual table, the other additions wait for a leader, and so for the sync.
+    for (consistency, additions) in [("zonal", &ADDITIONS[..]), ("eventual", &ADDITIONS[1..3])] {
+        for ([first, second], [begin, end]) in additions.iter().zip(gaps.iter().cycle()) {
+            let story = format!(
+                "database consistency={consistency}
+                 sites 2
+                 start all
+                 wait 60
+                 link all
+                 wait 300
+                 send 0 SET k1 warm ; DEL k1
+                 rest
+                 {begin}
+                 send 0 {first}
+                 send 0 PEXPIREAT k0 +50
+                 {end}
+                 deliver 1 0 messages 9
+                 deliver 0 1 messages 9
+                 deliver 1 0 messages 9
+                 send 0 {second}
+                 deliver 0 1 messages 9
+                 deliver 0 1 ops 9
+                 read 1 EXISTS k0 = 1
+                 pass 60
+                 read 1 EXISTS k0 = 0
+                 whole"
+            );
+            scenario(2, &story);
+        }
+    }
+}
+
+#[test]
+fn a_new_member_takes_the_expiry_of_its_key_to_the_new_leader_of_a_site() {
+    in_two_sites(
+        "zonal",
+        "send 0 SET k1 warm
+         rest
+         send 0 INCRBY k0 1 ; PEXPIREAT k0 +50
+         unlink 3 1
+         tick 3
+         deliver 3 0 messages 9
+         send 0 INCRBY k0 2
+         deliver 0 3 ops 9
+         read 3 EXISTS k0 = 1
+         pass 60
+         read 3 EXISTS k0 = 0",
+    );
+}
+
 #[test]
 fn a_new_member_takes_the_expiry_of_its_key_to_a_site_that_lacks_it() {
-    for [first, second] in [
-        ["INCRBY k0 1", "INCRBY k0 2"],
-        ["SADD k0 a", "SADD k0 b"],
-        ["HSET k0 a 1", "HSET k0 b 2"],
-        ["RPUSH k0 a", "RPUSH k0 b"],
-    ] {
+    for [first, second] in ADDITIONS {
         let story = format!(
             "database consistency=zonal
              sites 3

@@ -95,11 +95,25 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "if false {",
     },
     Mutant {
-        name: "data: a member goes to other sites without the expiry",
+        name: "21: a member goes to other sites without the expiry",
         seeds: 0,
-        file: "lifetimes.rs",
-        right: "dot.seq > table.stable(dot.origin)",
+        file: "table/links.rs",
+        right: "dot.seq > self.stable(dot.origin)",
         wrong: "false",
+    },
+    Mutant {
+        name: "18: a member overtakes the sync that has its expiry",
+        seeds: 0,
+        file: "table/links.rs",
+        right: "self.peers.set_gap(self.seen());",
+        wrong: "",
+    },
+    Mutant {
+        name: "21: a site's new leader gets members without their expiry",
+        seeds: 0,
+        file: "table/atomic.rs",
+        right: "self.peers.set_gap(self.seen());",
+        wrong: "",
     },
     Mutant {
         name: "21: the time of a cut counts as the leader's time for a sync",
