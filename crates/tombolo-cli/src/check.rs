@@ -28,10 +28,11 @@ const PACKAGED: &str = "/etc/tombolo/tombolo.toml";
 
 /// Runs `tombolo check`.
 pub fn run(args: &ServeArgs) -> Exit {
-    if let Some(address) = args.settings.http_alone().filter(|_| args.config.is_none()) {
+    let given = Sources::of_process(None, &args.settings);
+    let asked = args.settings.http_alone().or_else(|| given.as_ref().ok()?.http_of_client());
+    if let Some(address) = asked.filter(|_| args.config.is_none()) {
         return Ok(status_of(print_risks(&Api::new(address))? == 0));
     }
-    let given = Sources::of_process(None, &args.settings);
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
     let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
     if packaged.is_some() {

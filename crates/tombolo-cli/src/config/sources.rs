@@ -201,6 +201,13 @@ impl Sources {
         self.given.is_empty()
     }
 
+    /// Returns the value of `http`, if only the variables of a client of that node are given.
+    pub fn http_of_client(&self) -> Option<&str> {
+        let of_client = ["TOMBOLO_HTTP", "TOMBOLO_RESP", "TOMBOLO_PASSWORD"];
+        let is_client = self.given.values().all(|(_, origin)| of_client.contains(&origin.as_str()));
+        self.given.get("http").filter(|_| is_client)?.0.last().map(String::as_str)
+    }
+
     /// Returns the name of the source that a setting was given by.
     pub(super) fn origin(&self, name: &str) -> &str {
         self.given.get(name).map_or("", |(_, origin)| origin)

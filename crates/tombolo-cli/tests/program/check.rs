@@ -105,6 +105,14 @@ fn the_risks_of_a_running_node_are_printed_with_their_remedies() {
     let (code, text) = run(tombolo().arg("check").args(addresses(node.ports)));
     assert!(code == 1 && text.contains("Redis clients on") && text.ends_with(&lines), "{text}");
     assert_eq!(run(tombolo().args(["check", "--http", "localhost:1"])).0, 2);
+
+    let as_client = |http: &str| {
+        let variables = [("TOMBOLO_HTTP", http), ("TOMBOLO_RESP", "node-1:7379")];
+        run(tombolo().arg("check").envs(variables))
+    };
+    let (code, text) = as_client(&node.http());
+    assert!(code == 1 && text.starts_with("cluster ") && text.ends_with(&lines), "{text}");
+    assert_eq!(as_client("127.0.0.1:1").0, 2);
 }
 
 #[test]
