@@ -3,17 +3,19 @@
 use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread;
 
 use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
 use tombolo::raw::Tally;
 use tombolo_platform::disk::{File, NewFile};
-use tombolo_server::http::view::RestoreView;
+use tombolo_server::http::view::{RestoreView, RestoringView};
 
 use crate::args::{BackupArgs, RestoreArgs};
-use crate::client::{Api, STATUS_WITHIN, escaped};
+use crate::client::{Api, ApiError, STATUS_WITHIN, escaped};
 use crate::exit::{Exit, status_of};
-use crate::progress::{self, Progress, Reading, Unit};
+use crate::progress::{self, DRAW_EVERY, Progress, Unit};
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
 
@@ -103,13 +105,21 @@ pub(crate) fn write_whole<T>(
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
 pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     let mut view = send(api, args, true)?;
+    if let Some(table) = args.table.as_ref().filter(|_| view.tables.is_empty()) {
+        bail!("the backup has no table {table:?}. --dry-run without --table lists its tables");
+    }
     if !args.dry_run {
-        view = send(api, args, false)?;
+        view = send(api, args, false).map_err(|error| match error.downcast_ref() {
+            Some(ApiError::NoNode(why)) => {
+                anyhow!("the restore broke off, and may have written some keys. Repeat it: {why}")
+            }
+            _ => error,
+        })?;
     }
     print_line(if view.dry_run { "would be done:" } else { "done:" });
     view.tables.iter().for_each(|table| print_line(line(table, args.exact)));
     if view.tables.is_empty() {
-        print_line("  nothing: the backup has no such table");
+        print_line("  nothing: the backup has no table to restore");
     }
     if view.users_kept {
         print_line("the users stay as they are; --table tombolo:users restores those of a backup");
@@ -126,12 +136,37 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
     let failed = || format!("cannot read {}", args.file.display());
     let file = std::fs::File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
-    let length = file.metadata().with_context(failed)?.len();
+    let metadata = file.metadata().with_context(failed)?;
+    if !metadata.is_file() {
+        bail!("{} is not a regular file. Name the file of a backup", args.file.display());
+    }
+    let length = metadata.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
     let path =
         format!("restore?dry_run={dry_run}&exact={}{}", args.exact, table.unwrap_or_default());
-    let input = Reading::start(if dry_run { "checking" } else { "restoring" }, file, Some(length));
-    Ok(api.parsed(&api.upload(&path, input, length)?)?)
+    let doing = if dry_run { "checking" } else { "restoring" };
+    let answer = thread::scope(|scope| {
+        let (_uploading, ended) = mpsc::channel();
+        if progress::is_shown() {
+            scope.spawn(move || show_progress(api, doing, length, &ended));
+        }
+        api.upload(&path, file, length)
+    });
+    Ok(api.parsed(&answer?)?)
+}
+
+/// Asks the node for the progress of the restore of `size` bytes, until `ended` loses its sender.
+// The bytes that were sent say little: the sockets hold megabytes, and those are seconds of work.
+fn show_progress(api: &Api, doing: &'static str, size: u64, ended: &Receiver<()>) {
+    let progress = Progress::start(doing, Unit::Bytes, Some(size));
+    let mut shown = 0;
+    while ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
+        let Ok(all) = api.get::<Vec<RestoringView>>("restores") else { return };
+        if let Some(own) = all.iter().rfind(|it| it.size == Some(size) && it.done > shown) {
+            progress.advance(own.done - shown);
+            shown = own.done;
+        }
+    }
 }
 
 fn line(table: &RestoredTable, exact: bool) -> String {

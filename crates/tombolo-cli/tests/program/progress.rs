@@ -1,13 +1,18 @@
 //! The progress of long commands, on a pseudo-terminal and in a pipe.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
+use std::net::{TcpListener, TcpStream};
 use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread;
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use tombolo::raw::Tally;
+use tombolo_cli::client::Api;
+use tombolo_server::http::view::RestoringView;
 
-use crate::common::{Node, tombolo};
+use crate::common::{Node, tombolo, wait_until};
 
 fn command_of(arguments: &[&str]) -> Command {
     let mut command = tombolo();
@@ -61,6 +66,35 @@ fn filled() -> Node {
     node
 }
 
+/// Returns the address of a relay to `http`. It holds each upload up in the middle, until the node
+/// has made progress and some more requests have passed.
+fn hesitating(http: String) -> String {
+    const FIRST: u64 = 200_000;
+    static REQUESTS: AtomicUsize = AtomicUsize::new(0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let pass_request = |api: Api, mut client: TcpStream, mut node: TcpStream| {
+        if io::copy(&mut (&client).take(FIRST), &mut node)? == FIRST {
+            let restores = || api.get::<Vec<RestoringView>>("restores").unwrap();
+            wait_until("progress", || restores().iter().any(|it| it.done > 0));
+            let before = REQUESTS.load(Relaxed);
+            wait_until("more requests", || REQUESTS.load(Relaxed) > before + 3);
+        }
+        io::copy(&mut client, &mut node)
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().map(Result::unwrap) {
+            REQUESTS.fetch_add(1, Relaxed);
+            let node = TcpStream::connect(&http).unwrap();
+            let [mut from, mut to] = [&node, &client].map(|it| it.try_clone().unwrap());
+            thread::spawn(move || io::copy(&mut from, &mut to));
+            let api = Api::new(&http);
+            thread::spawn(move || pass_request(api, client, node));
+        }
+    });
+    address
+}
+
 #[test]
 fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     let folder = tempfile::tempdir().unwrap();
@@ -77,7 +111,9 @@ fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     let backup = both(&["backup", &saved, "--table", "default", "--http", &http], &["saving"]);
     assert!(backup.contains(" % of 707 records"), "{backup:?}");
     assert_eq!(Tally::default().feed(&std::fs::read(&saved).unwrap()), Ok(707));
-    both(&["restore", &saved, "--http", &http], &["checking", "restoring"]);
+    assert_silent(&["restore", &saved, "--http", &http]);
+    let relay = hesitating(node.http());
+    assert_shown(&["restore", &saved, "--http", &relay], &["checking", "restoring"]);
     both(&["verify", "--http", &http], &["comparing"]);
     let export = both(&["export", &dump, "--resp", &resp], &["receiving", "checking"]);
     assert!(export.contains(" % of 703 keys"), "{export:?}");

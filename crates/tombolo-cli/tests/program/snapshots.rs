@@ -218,6 +218,10 @@ fn a_backup_is_taken_and_restored() {
     assert_eq!(code, 0, "{said}");
     assert!(said.contains(line) && !said.contains("objects"), "{said}");
     assert_eq!(node.call(&["GET", "8"]), Reply::Bulk(Some(noise(8, 60_000))));
+    let (code, said) = run(&node, &["restore", path, "--table", "none"]);
+    assert!(code == 1 && said.contains("has no table \"none\""), "{said}");
+    let (code, said) = run(&node, &["restore", "/dev/null"]);
+    assert!(code == 1 && said.contains("not a regular file"), "{said}");
 
     let mut bytes = std::fs::read(path).unwrap();
     let middle = bytes.len() / 2;

@@ -10,6 +10,7 @@ use axum::body::HttpBody;
 use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use tokio::sync::watch;
 use tombolo::Node;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
 use tombolo_platform::task;
@@ -20,10 +21,13 @@ use super::params::query_of;
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::stream::stream;
-use super::view::{RestoreQuery, RestoreView, TableQuery};
+use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
 use crate::databases::{NUMBERS, SETTINGS, USERS, table_name, usual_number};
 use crate::operate::{self, OperationError};
 use crate::strict;
+
+/// Bytes of a backup by which the progress of its restore advances.
+const STEP: usize = 32 << 10;
 
 /// Streams a backup of all tables, or of one.
 pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
@@ -91,6 +95,8 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
     let mut body = request.into_body();
+    let progress = watch::Sender::new(RestoringView { size: body.size_hint().exact(), done: 0 });
+    state.restoring().push(progress.subscribe());
     // Gathered as they come, because the leader soon removes such records.
     let mut overruled = BTreeMap::new();
     while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
@@ -101,7 +107,10 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         if !is_replaced {
             caller.follow_user()?;
         }
-        restore.feed(&bytes).await.map_err(restore_error)?;
+        for piece in bytes.chunks(STEP) {
+            restore.feed(piece).await.map_err(restore_error)?;
+            progress.send_modify(|view| view.done += piece.len() as u64);
+        }
         // A restore goes on if it has itself replaced its user.
         is_replaced |= may_replace_users && caller.follow_user().is_err();
         share.hold(restore.held());
@@ -117,6 +126,12 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
         check_numbers(&state.node, dry_run, overruled)?;
     }
     Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept }))
+}
+
+/// Lists the restores that are under way.
+pub(super) async fn restores(Extension(caller): Extension<Caller>) -> Answer {
+    let all: Vec<_> = caller.state.restoring().iter().map(|it| *it.borrow()).collect();
+    Ok(response::ok(&all))
 }
 
 /// Makes sure that a restore cannot take a number from a strict table: the log must have them all.

@@ -52,6 +52,7 @@ fn routes() -> Vec<Route> {
         get("/api/v1/digest", like("tombolo|fingerprint"), convergence::digest),
         get("/api/v1/backup", Everything, backup::backup),
         post("/api/v1/restore", Everything, backup::restore),
+        get("/api/v1/restores", Everything, backup::restores),
         post("/api/v1/drills/cut", Everything, drills::cut),
         post("/api/v1/drills/heal", Everything, drills::heal),
         post("/api/v1/drills/rehearse", Everything, drills::rehearse),

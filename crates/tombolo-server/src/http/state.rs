@@ -1,15 +1,16 @@
 //! The state that all handlers share.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::StatusCode;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tombolo::{Node, Status};
 
 use super::history::History;
 use super::response::ApiError;
 use super::scrapes::Scrapes;
 use super::settings::{Access, Settings};
+use super::view::RestoringView;
 use crate::resp::acl::Users;
 use crate::resp::commands::TABLE;
 use crate::resp::uses;
@@ -31,6 +32,7 @@ pub(super) struct ApiState {
     pub(super) backup_loan: Arc<Semaphore>,
     /// Restores. Each keeps the incoming record in memory.
     pub(super) restores: Places,
+    restoring: Mutex<Vec<watch::Receiver<RestoringView>>>,
     /// Clients of the live status. Each costs one status computation per second.
     pub(super) viewers: Places,
     /// Clients that watch a table.
@@ -51,11 +53,19 @@ impl ApiState {
             backups: Places::new(8, "backups are being made: try again when one has ended"),
             backup_loan: Arc::new(Semaphore::new(1)),
             restores: Places::new(2, "restores are arriving: try again when one has ended"),
+            restoring: Mutex::default(),
             viewers: Places::new(32, "clients follow the status already: close one"),
             watches: Places::new(64, "clients watch tables already: close one"),
             history: History::default(),
             scrapes: Scrapes::default(),
         })
+    }
+
+    /// Returns the progress of the restores whose senders still exist, the oldest first.
+    pub(super) fn restoring(&self) -> MutexGuard<'_, Vec<watch::Receiver<RestoringView>>> {
+        let mut all = self.restoring.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|progress| progress.has_changed().is_ok());
+        all
     }
 
     /// Returns the node's status, with the certificate for clients and the risks of their commands.

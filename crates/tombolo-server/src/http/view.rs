@@ -60,6 +60,15 @@ pub struct RestoreView {
     pub users_kept: bool,
 }
 
+/// An item of `/api/v1/restores`: a restore or a dry run that is under way.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RestoringView {
+    /// Size of the backup in bytes, if the request has told it.
+    pub size: Option<u64>,
+    /// Bytes of the backup that the node has worked through.
+    pub done: u64,
+}
+
 /// Response to a request that was refused.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ErrorView {

@@ -16,7 +16,7 @@ fn requests(server: &Server, table: &str) -> Vec<String> {
     let request = |route: &str| {
         let query = match route.split_once("/api/v1/")?.1 {
             "status" | "status/live" | "slowlog" | "tables" | "upgrade/finish" => "",
-            "strict/recover" | "drills/cut" | "drills/heal" => "",
+            "strict/recover" | "drills/cut" | "drills/heal" | "restores" => "",
             "drills/rehearse" => "on=false",
             "members/forget" | "members/remove" => "name=nobody",
             "record" | "record/members" | "records/delete" => "table=T&key=k",
