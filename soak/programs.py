@@ -281,6 +281,8 @@ def try_with_sentinel(nodes, _server, command, name):
     redis_cli(BALANCER, "flushall")
     nodes.wait_for_master(0)
     records = lambda: [table["fingerprint"] for table in nodes.status(0)["tables"]]
+    # Freeing these changes the fingerprint, as a write of the program would.
+    wait_for(lambda: int(records()[0], 16) == 0, "the leftovers of FLUSHALL are freed")
     at_split = []
 
     def split():

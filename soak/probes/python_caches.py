@@ -7,6 +7,8 @@ from common import HOST, PORT, URL, main, pause, program, show
 
 def serve_flask(app, visit):
     """Visits a page with one browser, before and after a node was killed."""
+    # Otherwise a failed call becomes a miss or the status 500, and is not repeated.
+    app.debug = True
     browser = app.test_client()
     for _ in range(2):
         show("visit", lambda: visit(browser))

@@ -54,6 +54,8 @@ def rq():
     show("result", lambda: result(first))
     dependent = queue.enqueue(abs, -3, depends_on=Queue("later", client).enqueue(len, "seven"))
     eventually(lambda: Worker.all(client)[0].get_state() == "idle")
+    # The worker sends a heartbeat before it blocks, and ends if that gets -UNCERTAIN.
+    time.sleep(0.5)
     pause()
     show("result", lambda: result(first))
     show("moved", lambda: queue.enqueue_job(dependent.dependency).origin)
