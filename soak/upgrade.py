@@ -18,7 +18,7 @@ import threading
 
 from checker import examples, verdict
 from checker.cluster import RESET, SILENT, Cluster, spawn
-from checker.history import OK, Client, History
+from checker.history import OK, Client, ErrorReply, History
 from checker.nemesis import Nemesis
 from checker.workloads import WORKLOADS, Appends, Ids, Queue, Transfers, Types
 from histories import agree
@@ -37,14 +37,30 @@ def require(holds, what):
         raise SystemExit(f"violated: {what}")
 
 
+class User(Client):
+    """A client that logs in, and selects a table."""
+
+    def __init__(self, history, cluster, node, table):
+        super().__init__(history, node, cluster.ports[node], [["AUTH", "ada", "secret"], ["SELECT", table]])
+        self.cluster = cluster
+
+    def reply(self):
+        try:
+            return super().reply()
+        except ErrorReply as error:
+            # A node of 0.2.0 that is being filled may have a user's password before its rights.
+            if self.cluster.is_old(self.node) and "no permissions to run the 'select'" in str(error):
+                raise ErrorReply(f"LOADING is meant by {error}") from None
+            raise
+
+
 class Load:
     """The clients of one table, one on each daemon, and their history."""
 
-    def __init__(self, table, ports, seed):
+    def __init__(self, table, cluster, seed):
         kinds, self.promise = TABLES[table]
         self.table, self.workloads, self.history = table, [kind() for kind in kinds], History()
-        greeting = [["AUTH", "ada", "secret"], ["SELECT", table]]
-        self.clients = [Client(self.history, *it, greeting) for it in enumerate(ports)]
+        self.clients = [User(self.history, cluster, node, table) for node in cluster.all]
         self.has_ended = threading.Event()
         self.violations = []
         self.threads = [spawn(self.work, it, random.Random(f"{seed} {table} {it.node}"))
@@ -114,7 +130,10 @@ class Mixed(Cluster):
 
     def __init__(self, binary, folder, count):
         super().__init__(binary, folder, BASE, count, "strict")
-        self.binaries = [binary] * count
+        self.old, self.binaries = binary, [binary] * count
+
+    def is_old(self, node):
+        return self.binaries[node] == self.old
 
     def environment(self, node):
         return os.environ
@@ -157,7 +176,7 @@ class Upgrade:
         cluster.expect(0, "types", ["FUNCTION", "LOAD", "REPLACE", Types.LIBRARY])
         for node in cluster.all:
             cluster.expect(node, 0, ["AUTH", "ada", "secret"], ["FCALL", "elements", 1, "none", 0])
-        self.loads = [Load(table, cluster.ports, self.seed) for table in TABLES]
+        self.loads = [Load(table, cluster, self.seed) for table in TABLES]
         self.program.replace(self.old)
         self.settle("the start")
 

@@ -145,7 +145,8 @@ impl Caller {
             Needs::Everything => (EVERY_COMMAND, self.user.is_unrestricted(), false),
         };
         // The cluster may have revoked the credentials that this node still knows from its files.
-        if is_joining && !works_early {
+        // It may also have granted a right that has not arrived yet.
+        if is_joining && !(works_early && is_allowed) {
             let error = "this node has not joined its cluster yet; /ready says what it waits for";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error));
         }

@@ -491,6 +491,23 @@ fn a_login_before_the_join_is_checked_again_after_it() {
 }
 
 #[test]
+fn a_right_that_has_not_arrived_before_the_join_is_not_denied() {
+    let file = File::new("granted", "user default on nopass +ping\nuser eve on >pw ~* &* +@all\n");
+    let one = Server::start(file.settings());
+    one.connect_as("eve", "pw").ask("acl setuser default ~* +select", "+OK|");
+    let former = Server::named("n2", &[&one], file.settings(), true);
+    until("n2 is a member", || one.node.admin().cut("n2").is_ok());
+    drop(former);
+    let two = Server::named("n2", &[&one], file.settings(), true);
+    let mut client = two.connect();
+    client.refused("select 0", &["LOADING"]);
+    web::refused(web::get(two.http, "/api/v1/status"), 503, &["not joined"]);
+    one.node.admin().heal();
+    until("the node has joined", || client.call("select 0") == "OK");
+    client.refused("get a", &["NOPERM"]);
+}
+
+#[test]
 fn a_watch_over_http_ends_with_its_user() {
     use std::io::{BufRead, BufReader, Write};
     let (server, mut admin) = server();

@@ -141,6 +141,10 @@ impl Session {
             return Err(Failure::Loading);
         }
         self.permits(spec, args).map_err(|denied| {
+            // The right may be on its way, and clients do not retry after NOPERM.
+            if self.login.early.is_some() {
+                return Failure::Loading;
+            }
             let (spec, args) = self.shared.commands.checked_as(spec, args);
             let object = denied.object(spec, args);
             self.log_refusal(denied.reason(), self.context(), object, None);
