@@ -81,7 +81,8 @@ impl Server {
             let ports = (address, web.local_addr().unwrap(), of_sentinel);
             tell.send((ports, node.clone())).unwrap();
             let refusals = settings.refusals.clone();
-            let access = http::Access { refusals, ..http::Access::default() };
+            let acl_file = settings.acl_file.clone();
+            let access = http::Access { refusals, acl_file, ..http::Access::default() };
             let activity = settings.activity.clone();
             let settings_of_http =
                 http::Settings { access, drills, activity, ..http::Settings::default() };
