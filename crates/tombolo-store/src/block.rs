@@ -58,8 +58,9 @@ impl Drop for Blocks {
     }
 }
 
-/// Frees the blocks that this thread caches.
-pub(crate) fn clear_cache() {
+/// Frees the blocks of records that this thread caches: up to 2 MiB, which count as allocated. Call
+/// it now and then, because the cache keeps the most that it has ever needed of each size.
+pub fn clear_cache() {
     BLOCKS.with_borrow_mut(Blocks::clear);
 }
 

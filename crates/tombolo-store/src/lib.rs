@@ -36,6 +36,7 @@ mod view;
 mod visits;
 mod walk;
 
+pub use block::clear_cache;
 pub use capture::{Capture, Captured, Grain, Overrun};
 pub use collections::{Collection, Collections, Parts};
 pub use heap::{

@@ -122,10 +122,25 @@ impl LiveDots {
         self.recent
             .truncate(self.recent.iter().rposition(|word| *word != 0).map_or(0, |at| at + 1));
         self.recent.shrink_to_fit();
-        if self.set.is_empty() {
-            // A set that was emptied would keep its memory.
-            self.set = DotSet::new();
+        // A container that was full keeps 8 KiB for its last number. A copy has no spare room.
+        if self.set.is_empty() || self.is_wasteful() {
+            self.set = self.set.clone();
         }
+    }
+
+    /// Returns true if a copy of the set would take less than half of its memory.
+    fn is_wasteful(&self) -> bool {
+        let mut room = 0;
+        let mut needed = 0;
+        for part in self.set.bitmaps().map(|(_, bitmap)| bitmap.statistics()) {
+            // The library counts 4 bytes for a place in an array, which takes 2.
+            room += part.n_bytes_array_containers / 2;
+            needed += 2 * u64::from(part.n_values_array_containers);
+            let bitsets = u64::from(part.n_bitset_containers) << 13;
+            room += bitsets;
+            needed += bitsets;
+        }
+        room > 2 * needed
     }
 
     fn apply_removals(&mut self) {
@@ -153,6 +168,18 @@ fn numbers(first: u64, words: &[u64]) -> impl Iterator<Item = u64> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_few_survivors_do_not_keep_the_room_of_all_writes() {
+        let mut live = LiveDots::default();
+        (1..200_000).for_each(|seq| live.insert(seq));
+        assert!(!live.is_wasteful());
+        (1..200_000).filter(|seq| seq % 50_000 != 0).for_each(|seq| live.remove(seq));
+        assert!(live.is_wasteful());
+        live.shrink();
+        assert!(!live.is_wasteful());
+        assert_eq!(live.len(), 3);
+    }
 
     proptest! {
         #[test]

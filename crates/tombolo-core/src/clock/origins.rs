@@ -151,7 +151,6 @@ impl Origins {
     pub fn settle(&mut self, present: &BTreeSet<Incarnation>) {
         let settled = &mut self.settled;
         self.known.retain_mut(|(origin, known)| {
-            known.live.shrink();
             // An origin whose `seen` moved must stay until `take_news` reports it, which only reads
             // `known`.
             let inert = known.live.is_empty() && known.removed_ahead.is_empty() && !known.news;
@@ -162,6 +161,11 @@ impl Origins {
             !goes
         });
         debug_assert!(self.is_consistent());
+    }
+
+    /// Frees the memory that removed dots have left. It copies the sets that this halves.
+    pub fn shrink(&mut self) {
+        self.known.iter_mut().for_each(|(_, known)| known.live.shrink());
     }
 
     /// Returns true if each origin is kept once, and its removed-ahead dots lie above `seen` and

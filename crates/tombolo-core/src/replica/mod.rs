@@ -287,6 +287,11 @@ impl<S: Store> Replica<S> {
         self.origins.settle(present);
     }
 
+    /// See [`Origins::shrink`].
+    pub fn shrink_origins(&mut self) {
+        self.origins.shrink();
+    }
+
     /// Begins a batch: readers see none of its changes before [`Replica::commit`].
     pub fn begin(&mut self) {
         self.store.begin();

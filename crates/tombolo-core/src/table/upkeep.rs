@@ -86,7 +86,7 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
-        self.age_reclaimed();
+        self.age_dots();
         if self.has_leases() {
             self.content.tick_leases(&self.all_stable());
         }
@@ -94,13 +94,15 @@ impl<S: Store> Table<S> {
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
     }
 
-    /// Rotates the reclaimed dots once in a period, but not while a sync may bring some back.
-    fn age_reclaimed(&mut self) {
+    /// Shrinks the live dots and rotates the reclaimed ones once in a period, but not while a sync
+    /// may bring some back.
+    fn age_dots(&mut self) {
         self.upkeep.rounds += 1;
         if self.upkeep.rounds < self.limits.reclaimed_rounds || self.may_restore() {
             return;
         }
         self.upkeep.rounds = 0;
+        self.content.replica_mut().shrink_origins();
         let seen = self.seen();
         let stable = self.all_stable();
         let reclaimed = self.content.replica_mut().reclaimed_mut();
@@ -110,7 +112,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    fn all_stable(&self) -> VersionVector {
+    /// Returns the writes that every member has (rule 6).
+    pub fn all_stable(&self) -> VersionVector {
         self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
     }
 

@@ -30,6 +30,9 @@ const SYNC_TURN: Duration = Duration::from_micros(100);
 /// Interval between the starts of two rounds of upkeep.
 const UPKEEP: Duration = Duration::from_millis(100);
 
+/// Number of rounds of upkeep after which the store's cache of free blocks is emptied.
+const CACHED_ROUNDS: u8 = 150;
+
 /// Interval at which memory usage is measured.
 const LOOK: Duration = Duration::from_millis(100);
 
@@ -207,7 +210,10 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 async fn run_upkeep(engine: Arc<Engine>) {
     let rest = engine.links.detector().rest();
     let mut resting = Resting::default();
-    loop {
+    for round in (1..=CACHED_ROUNDS).cycle() {
+        if round == CACHED_ROUNDS {
+            tombolo_store::clear_cache();
+        }
         schedule::next(UPKEEP, rest, engine.tables.unkept()).await;
         let may_sweep = engine.driver.lock().may_sweep(steady());
         engine.tables.keep_up(&engine.life, &mut resting, may_sweep).await;

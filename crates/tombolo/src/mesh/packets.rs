@@ -8,6 +8,12 @@ use tombolo_wire::LARGE_PACKET;
 /// Capacity beyond which a buffer is freed once it is empty.
 const KEPT_CAPACITY: usize = 1024 * 1024;
 
+/// Capacity that a buffer keeps however little of it is used.
+const SMALL_CAPACITY: usize = 16 * 1024;
+
+/// Number of times in a row that a larger buffer may be filled to less than an eighth.
+const UNDERUSED: u8 = 64;
+
 /// A packet that can be queued for several peers.
 pub(crate) enum Packet<'a> {
     /// Each queue makes a copy.
@@ -43,6 +49,8 @@ pub(super) struct Packets {
     tail: Vec<u8>,
     /// Number of bytes at the start of `tail` that were consumed.
     consumed: usize,
+    /// Number of times in a row that `tail` was far too large.
+    underused: u8,
 }
 
 impl Packets {
@@ -104,11 +112,18 @@ impl Packets {
         }
         self.consumed += count;
         if self.consumed == self.tail.len() {
-            self.consumed = 0;
-            self.tail.clear();
-            if self.tail.capacity() > KEPT_CAPACITY {
-                self.tail = Vec::new();
-            }
+            self.clear_tail();
+        }
+    }
+
+    fn clear_tail(&mut self) {
+        let is_underused = self.tail.capacity() > SMALL_CAPACITY.max(8 * self.tail.len());
+        self.underused = if is_underused { self.underused + 1 } else { 0 };
+        self.consumed = 0;
+        self.tail.clear();
+        if self.tail.capacity() > KEPT_CAPACITY || self.underused == UNDERUSED {
+            self.tail = Vec::new();
+            self.underused = 0;
         }
     }
 }
@@ -116,6 +131,20 @@ impl Packets {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_buffer_keeps_its_room_only_while_that_is_used() {
+        let mut queue = Packets::default();
+        let mut pass = |length| {
+            for _ in 0..UNDERUSED {
+                queue.push(&Packet::Copied(vec![0; length].into()));
+                queue.consume(length);
+            }
+            queue.tail.capacity()
+        };
+        assert!(pass(100_000) >= 100_000);
+        assert!(pass(100) <= SMALL_CAPACITY);
+    }
 
     #[test]
     fn bytes_leave_in_their_order_and_shared_ones_are_not_copied() {
