@@ -21,12 +21,18 @@ use tombolo_core::{Incarnation, Millis, VersionVector};
 /// the collection's index.
 const OVERHEAD: usize = 400;
 
-/// The keys whose leftovers wait to become stable, and are visited in every round. The first to
-/// come keep their places. Leftovers that must wait without a place are found by the search.
+/// Number of waiting keys that a round visits while an absent member keeps stability from moving.
+const REVISITED: usize = 256;
+
+/// The keys whose leftovers wait to become stable. The first to come keep their places. Leftovers
+/// that must wait without a place are found by the search.
 #[derive(Default)]
 pub(crate) struct Waiting {
     keys: BTreeMap<Box<[u8]>, Wait>,
     bytes: usize,
+    /// The stable writes at the last round, if a member was absent.
+    stable: Option<VersionVector>,
+    rounds: usize,
     /// The key whose leftovers did not fit, while they are deleted in several steps.
     too_large: Option<Box<[u8]>>,
     /// Number of leftovers that were freed for lack of memory, although an absent member needs
@@ -50,6 +56,22 @@ impl Waiting {
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.keys.keys().map(|key| &key[..])
+    }
+
+    /// Returns the keys that the next round visits. `stable` has the stable writes if a member is
+    /// absent. While they stay the same, a visit seldom frees anything, so the keys take turns.
+    pub(crate) fn next_round(
+        &mut self,
+        stable: Option<VersionVector>,
+    ) -> impl Iterator<Item = &[u8]> {
+        let is_stuck = stable.is_some() && stable == self.stable;
+        let turns = if is_stuck { self.keys.len().div_ceil(REVISITED) } else { 1 };
+        self.stable = stable;
+        self.rounds += 1;
+        let all = self.keys.iter().zip(self.rounds..);
+        // A wait from before the absence has yet to be counted against the budget.
+        let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
+        due.map(|((key, _), _)| &key[..])
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Wait> {
@@ -206,4 +228,29 @@ fn is_written_elsewhere(sum: PartKey<'_>, knowledge: &Knowledge<'_>) -> bool {
     let writer = Sum::writer(sum.name);
     let ids = [writer, Incarnation(!writer.0)];
     knowledge.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn waiting_keys_take_turns_only_while_nothing_becomes_stable() {
+        let mut waiting = Waiting::default();
+        for key in 0..4 * REVISITED {
+            let wait = Wait { bytes: OVERHEAD, bare: None, since: Arc::default() };
+            waiting.keys.insert(key.to_be_bytes().into(), wait);
+        }
+        let mut round = |stable: Option<u64>| -> Vec<_> {
+            let stable = stable.map(|seq| VersionVector::from_iter([(Incarnation(1), seq)]));
+            waiting.next_round(stable).map(<[u8]>::to_vec).collect()
+        };
+        for stable in [None, None, Some(1), Some(2)] {
+            assert_eq!(round(stable).len(), 4 * REVISITED);
+        }
+        let turns = [Some(2); 4].map(round);
+        assert!(turns.iter().all(|keys| keys.len() == REVISITED));
+        assert_eq!(BTreeSet::from_iter(turns.concat()).len(), 4 * REVISITED);
+    }
 }

@@ -60,7 +60,7 @@ impl<'k> Knowledge<'k> {
         is_level_15: bool,
     ) -> Knowledge<'k> {
         let seen = Arc::new(table.seen());
-        let stable = seen.iter().map(|(origin, _)| (origin, table.stable(origin))).collect();
+        let stable = table.all_stable();
         let limits = table.limits();
         let absence = attendance.absence.clone();
         // The offer of a peer that has kept members comes before it confirms their reclaiming.
@@ -203,7 +203,8 @@ impl Cleaner {
             self.last_round = now;
             self.noted_bytes = 0;
             self.keys = mem::take(&mut self.noted);
-            self.keys.extend(self.waiting.keys().map(Box::from));
+            let stable = self.attendance.absence.as_ref().map(|_| table.all_stable());
+            self.keys.extend(self.waiting.next_round(stable).map(Box::from));
         }
         let needs_leader = !leads && !keys.is_empty();
         self.keys.extend(keys.into_iter().filter(|_| leads));
