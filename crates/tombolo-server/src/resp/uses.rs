@@ -88,7 +88,8 @@ fn is_named_lock(key: &[u8]) -> bool {
         (ends_with("lock") || ends_with("locks") || ends_with("mutex"))
             && !others.into_iter().any(ends_with)
     };
-    key[..key.len().min(SHORT)].split(|byte| !byte.is_ascii_alphabetic()).any(is_lock)
+    let words = key[..key.len().min(SHORT)].split(|byte| !byte.is_ascii_alphabetic());
+    words.filter(|word| word.len() >= "lock".len()).any(is_lock)
 }
 
 /// Returns true if a `SET` with options takes a lock. Caches and rate limiters use `NX` too, but
@@ -100,7 +101,7 @@ fn sets_lock(args: Args<'_>) -> bool {
             && value.iter().any(u8::is_ascii_alphabetic)
     };
     args.has_option(3, "nx")
-        && (is_named_lock(args.at(1)) || args.has_option(3, "px") && is_token(args.at(2)))
+        && (args.has_option(3, "px") && is_token(args.at(2)) || is_named_lock(args.at(1)))
 }
 
 /// The uses that the clients of this node have shown.
