@@ -113,8 +113,9 @@ impl Source {
         };
         let info = source.call(&["INFO"]).map_err(|error| {
             Misuse(format!(
-                "cannot use the source {}: {error}\nGive its password in the variable \
-                 REDISCLI_AUTH. For TLS write rediss://, and see --source-ca and --source-cert",
+                "cannot use the source {}: {error}\nCheck its address. Give its password in the \
+                 variable REDISCLI_AUTH. For TLS write rediss://, and see --source-ca and \
+                 --source-cert",
                 address.host_port
             ))
         })?;
