@@ -15,6 +15,7 @@ use tombolo_server::http::view::{RestoreView, RestoringView};
 use crate::args::{BackupArgs, RestoreArgs};
 use crate::client::{Api, ApiError, STATUS_WITHIN, escaped};
 use crate::exit::{Exit, status_of};
+use crate::interrupt::remove_on_signal;
 use crate::progress::{self, DRAW_EVERY, Progress, Unit};
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
@@ -93,6 +94,7 @@ pub(crate) fn write_whole<T>(
         )
     };
     let mut new = NewFile::create(path).map_err(failed)?;
+    remove_on_signal(new.temporary().to_owned())?;
     let mut out = BufWriter::with_capacity(1 << 20, new.file());
     let filled = fill(&mut out);
     // Flush first: a download would report a file error as an error of the node.

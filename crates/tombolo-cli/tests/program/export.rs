@@ -1,8 +1,11 @@
 //! `tombolo export`. `soak/rdb` loads its files into Redis and Valkey.
 
+use std::net::TcpListener;
 use std::path::Path;
 
-use crate::common::{Node, tombolo};
+use rustix::process::Signal;
+
+use crate::common::{Node, Process, tombolo};
 
 /// Returns the exit status and all output of an export.
 fn export(node: &Node, path: &Path, options: &[&str]) -> (Option<i32>, String) {
@@ -70,4 +73,20 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
         assert_eq!(code, Some(0), "{said}");
         std::fs::remove_file(&path).unwrap();
     }
+}
+
+#[test]
+fn an_interrupted_command_leaves_no_part_of_its_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut command = tombolo();
+    command.arg("backup").arg(folder.path().join("all.backup"));
+    command.args(["--http", &silent.local_addr().unwrap().to_string()]);
+    let mut process = Process::start(command);
+    let _connection = silent.accept().unwrap();
+    let files = || folder.path().read_dir().unwrap().count();
+    assert_eq!(files(), 1);
+    process.signal(Signal::INT);
+    assert_eq!(process.wait().code(), Some(130));
+    assert_eq!(files(), 0);
 }

@@ -70,6 +70,11 @@ impl NewFile {
         Ok(NewFile { file: disk.create(&temporary)?, disk, temporary, path, is_renamed: false })
     }
 
+    /// The name of the file until it is kept.
+    pub fn temporary(&self) -> &Path {
+        &self.temporary
+    }
+
     /// The file, open for writing and reading.
     pub fn file(&mut self) -> &mut dyn File {
         &mut *self.file
