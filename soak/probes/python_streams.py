@@ -9,7 +9,7 @@ import time
 
 import redis
 
-from common import URL, main, pause, program, show
+from common import NODES, URL, main, pause, program, show
 
 client = redis.from_url(URL)
 
@@ -55,6 +55,9 @@ def rq():
     dependent = queue.enqueue(abs, -3, depends_on=Queue("later", client).enqueue(len, "seven"))
     eventually(lambda: Worker.all(client)[0].get_state() == "idle")
     # The worker sends a heartbeat before it blocks, and ends if that gets -UNCERTAIN.
+    eventually(lambda: any(it["cmd"] == "blmove" for node in NODES
+                           for it in redis.Redis(*node).client_list()))
+    # Its first attempt goes to the leader.
     time.sleep(0.5)
     pause()
     show("result", lambda: result(first))
