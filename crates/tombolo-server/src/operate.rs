@@ -49,6 +49,11 @@ pub(crate) enum OperationError {
 }
 
 impl OperationError {
+    /// Returns the error that asks the client to try again, or on another node.
+    pub(crate) fn not_yet(why: String) -> OperationError {
+        OperationError::Leader(WriteError::NoMajority(why), PATIENCE)
+    }
+
     /// Returns the error of a write that was given `timeout`.
     pub(crate) fn of_request(error: WriteError, timeout: Duration) -> OperationError {
         match error {
@@ -80,9 +85,7 @@ impl From<AdminError> for OperationError {
                 OperationError::Missing(error.to_string())
             }
             AdminError::Invalid(_) => OperationError::Bad(error.to_string()),
-            AdminError::NoMajority(why) => {
-                OperationError::Leader(WriteError::NoMajority(why), PATIENCE)
-            }
+            AdminError::NoMajority(why) => OperationError::not_yet(why),
             AdminError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
             other => OperationError::Conflict(other.to_string()),
         }
@@ -95,9 +98,7 @@ impl From<CreateError> for OperationError {
             CreateError::Invalid(_) | CreateError::Field(_) => {
                 OperationError::Bad(error.to_string())
             }
-            CreateError::NoMajority(why) => {
-                OperationError::Leader(WriteError::NoMajority(why), PATIENCE)
-            }
+            CreateError::NoMajority(why) => OperationError::not_yet(why),
             CreateError::Uncertain(_) => OperationError::Uncertain(error.to_string()),
             // All other errors depend on the cluster's state, such as another declaration.
             other => OperationError::Conflict(other.to_string()),
@@ -107,6 +108,9 @@ impl From<CreateError> for OperationError {
 
 /// Looks up a table. The error lists the tables that exist.
 pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, OperationError> {
+    if let Some(why) = node.may_lack(Some(name)) {
+        return Err(OperationError::not_yet(why));
+    }
     node.raw_table(name).ok_or_else(|| {
         let all = node.raw_tables();
         // A cluster can have thousands of tables, too many for an error on one line.
@@ -150,8 +154,7 @@ async fn pass_barrier(table: &RawTable) -> Result<(), OperationError> {
 
 /// Refuses to give a database number to a table that merges, unless no strict table can have it.
 pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), OperationError> {
-    let doubt = node.admin().doubt_about(number).map(WriteError::NoMajority);
-    doubt.map_or(Ok(()), |doubt| Err(OperationError::Leader(doubt, PATIENCE)))
+    node.admin().doubt_about(number).map(OperationError::not_yet).map_or(Ok(()), Err)
 }
 
 /// Looks up one table, or returns all if no name is given.

@@ -152,6 +152,7 @@ pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
 
 /// Copies the numbers of the strict tables to the table of numbers, so that a backup has them.
 pub(crate) async fn record_numbers(node: &Node) -> Result<(), OperationError> {
+    node.look_up(None).await.map_err(OperationError::not_yet)?;
     for number in 0..DATABASES {
         // A node that is cut off may show a number that has been given again since.
         if let Some(table) = node.admin().strict_table_of(number).and_then(|it| node.raw_table(&it))

@@ -175,7 +175,9 @@ fn progress_of(request: &Request) -> impl Fn() + use<> {
 
 fn backup_error(error: BackupError) -> ApiError {
     let code = match error {
-        BackupError::Unconfirmed { .. } => StatusCode::SERVICE_UNAVAILABLE,
+        BackupError::Unconfirmed { .. } | BackupError::TablesUnknown(_) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
         _ => StatusCode::CONFLICT,
     };
     ApiError::new(code, error.to_string())
@@ -184,6 +186,7 @@ fn backup_error(error: BackupError) -> ApiError {
 fn restore_error(error: RestoreError) -> ApiError {
     let code = match &error {
         RestoreError::Damage(_) => StatusCode::BAD_REQUEST,
+        RestoreError::TablesUnknown(_) => StatusCode::SERVICE_UNAVAILABLE,
         RestoreError::Late { .. } => StatusCode::GATEWAY_TIMEOUT,
         _ => StatusCode::CONFLICT,
     };

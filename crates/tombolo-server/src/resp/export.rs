@@ -59,7 +59,12 @@ pub(crate) async fn begin(
         Failure::other("ERR too many exports are being sent: try again when one has ended")
     })?;
     shared.numbers_known().await?;
-    let (numbered, left_out) = if only_functions { Default::default() } else { choose(shared) };
+    let (numbered, left_out) = if only_functions {
+        Default::default()
+    } else {
+        shared.look_up(None).await?;
+        choose(shared)
+    };
     let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();
     tables.extend(shared.node.raw_table(LIBRARIES));
     let captures = shared.node.capture(&tables).await;

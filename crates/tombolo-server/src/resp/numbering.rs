@@ -14,7 +14,7 @@ use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::{PATIENCE, declare};
 use crate::level15::{self, is_for_the_log};
-use crate::operate::check_not_strict;
+use crate::operate::{OperationError, check_not_strict};
 use crate::strict;
 
 /// Interval at which a node that does not know a database looks again.
@@ -232,6 +232,14 @@ impl Shared {
             }
         };
         tokio::time::timeout(PATIENCE, known).await.or(Err(Failure::Loading))
+    }
+
+    /// Waits until this node has the tables of its cluster: `only` that one, or all.
+    pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
+        self.node.look_up(only).await.map_err(|why| match self.node.has_joined() {
+            true => OperationError::not_yet(why).into(),
+            false => Failure::Loading,
+        })
     }
 
     /// Waits until this node has joined its cluster.

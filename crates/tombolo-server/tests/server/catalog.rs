@@ -104,6 +104,32 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
 }
 
 #[apply(simulated)]
+fn a_node_that_awaits_a_strict_table_neither_denies_it_nor_leaves_it_out() {
+    let mut fleet = locked();
+    fleet["n1"].connect().ask("set cart full", "+OK|");
+    fleet.stop("n2 n3");
+    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
+    fleet.wipe("n3");
+    fleet.start("n3");
+    until("n3 is ready", || fleet["n3"].node.status().ready);
+    assert!(!has_table(&fleet, "n3", "locks"));
+    for line in ["select locks", "tombolo drop locks", "flushall", "sync"] {
+        let mut client = fleet["n3"].connect();
+        client.ask("replconf capa eof rdb-only 1", "+OK|");
+        client.refused(line, &["TRYAGAIN"]);
+    }
+    for path in ["backup", "backup?table=locks", "records?table=locks"] {
+        assert_eq!(web::get(fleet["n3"].http, &format!("/api/v1/{path}")).0, 503, "{path}");
+    }
+    let mut client = fleet["n3"].connect();
+    client.refused("select typo", &["there is no table"]);
+    assert_eq!(client.call("get cart"), "full");
+    fleet.start("n2");
+    insist(&mut client, "select locks");
+    assert_eq!(insist(&mut client, "get lock"), "ada");
+}
+
+#[apply(simulated)]
 fn a_node_that_does_not_serve_ends_its_http_watches_and_begins_none() {
     let fleet = locked();
     let path = "/api/v1/watch?table=locks";

@@ -23,6 +23,9 @@ pub enum BackupError {
         /// Name of the table.
         table: String,
     },
+    /// The node has just started, and may lack tables of its cluster. The text has the reason.
+    #[error("the backup could lack tables: {0}")]
+    TablesUnknown(String),
     /// A table is [catching up](Node::catching_up) on this node, and may hold parts of
     /// transactions.
     #[error("table {table:?} is catching up on this node; wait, or ask another node")]
@@ -108,10 +111,7 @@ impl Node {
             return Err(BackupError::NotReady { table: table.name().to_owned() });
         }
         for table in tables {
-            table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
-                table: table.name().to_owned(),
-                error: Box::new(error),
-            })?;
+            self.confirm(table).await?;
         }
         let parts: Vec<&SharedTable> =
             tables.iter().flat_map(|table| table.parts()).map(|part| &**part).collect();
@@ -122,5 +122,13 @@ impl Node {
             TableCapture { name: part.name().to_owned(), capture, at, offset: part.clock_offset() }
         };
         Ok(parts.into_iter().zip(captures).map(begun).collect())
+    }
+
+    /// Waits until this node has every acknowledged write of a strict table.
+    pub(super) async fn confirm(&self, table: &RawTable) -> Result<(), BackupError> {
+        table.barrier(self.ack.1).await.map_err(|error| BackupError::Unconfirmed {
+            table: table.name().to_owned(),
+            error: Box::new(error),
+        })
     }
 }

@@ -46,6 +46,10 @@ pub enum RestoreError {
     /// The backup cannot be read. Every key is restored whole or untouched, and none was deleted.
     #[error("the backup cannot be used: {0}")]
     Damage(#[from] Damage),
+    /// The node has just started, and may lack tables of its cluster. The text has the reason. No
+    /// key was deleted.
+    #[error("the restore could overlook tables: {0}")]
+    TablesUnknown(String),
     /// A table cannot be created.
     #[error("table {table:?} cannot be created: {error}")]
     Create {

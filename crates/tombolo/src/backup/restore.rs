@@ -106,6 +106,8 @@ impl Restore {
             return Err(content("a key has no last piece").into());
         }
         if self.options.exact && header.has_all_tables {
+            let only = self.options.only.as_deref();
+            self.node.look_up(only).await.map_err(RestoreError::TablesUnknown)?;
             for table in self.node.raw_tables() {
                 let name = table.name().to_owned();
                 if self.wants(&name) && targets.iter().all(|target| target.report.name != name) {
@@ -173,6 +175,10 @@ impl Restore {
     ) -> Result<Option<Target>, RestoreError> {
         if !self.wants(&name) {
             return Ok(None);
+        }
+        // Any other run finds a table of the cluster when it tries to create it.
+        if self.options.dry_run {
+            self.node.look_up(Some(&name)).await.map_err(RestoreError::TablesUnknown)?;
         }
         let mut table = self.node.raw_table(&name);
         let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };

@@ -97,12 +97,18 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`BackupError::NotReady`], [`BackupError::CatchingUp`] and [`BackupError::Unconfirmed`].
+    /// Every [`BackupError`] but [`BackupError::TooSlow`].
     ///
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
     pub async fn backup(&self, only: Option<&str>) -> Result<Backup, BackupError> {
+        self.look_up(only).await.map_err(BackupError::TablesUnknown)?;
+        let strict = self.raw_tables().into_iter().find(|table| table.is_strict());
+        if let Some(table) = strict.filter(|_| only.is_none()) {
+            // The log may bring further tables.
+            self.confirm(&table).await?;
+        }
         let mut tables = self.raw_tables();
         tables.retain(|table| only.is_none_or(|only| table.name() == only));
         let captures = self.capture(&tables).await?;

@@ -105,6 +105,7 @@ impl<'n> Admin<'n> {
 
     /// Looks up a table. A strict one has all changes that were acknowledged before.
     async fn latest(self, name: &str) -> Result<RawTable, AdminError> {
+        self.node.look_up(Some(name)).await.map_err(AdminError::NoMajority)?;
         loop {
             let table =
                 self.node.raw_table(name).ok_or_else(|| AdminError::NoTable(name.into()))?;

@@ -192,11 +192,45 @@ impl Node {
         self.engine().driver().has_joined()
     }
 
+    /// Returns the reason why the cluster may have a table that this node lacks: `only` that one,
+    /// or any. That is so until the node has joined, and has the strict tables that its files and
+    /// its peers name.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn may_lack(&self, only: Option<&str>) -> Option<String> {
+        if only.is_some_and(|name| self.raw_table(name).is_some()) {
+            return None;
+        }
+        if !self.has_joined() {
+            return Some("this node has not joined its cluster yet; try again".to_owned());
+        }
+        self.handle.strict.may_lack(only)
+    }
+
+    /// Waits until [`Node::may_lack`] has no reason any more.
+    ///
+    /// # Errors
+    ///
+    /// The reason that is left after the timeout for acknowledgements.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), String> {
+        let known = self.wait_until(self.ack.1, || self.may_lack(only).into_iter().collect());
+        known.await.map_err(|late| late.missing.concat())
+    }
+
     /// Lists the reasons why the node is not ready, as readable text. Empty if it is ready.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn missing(&self) -> Vec<String> {
         let strict = &self.handle.strict;
-        readiness::missing(self.engine(), strict.has_tables() && strict.outage().is_none())
+        let is_led = strict.has_tables() && strict.outage().is_none();
+        let mut missing = readiness::missing(self.engine(), is_led);
+        if missing.is_empty() && self.snapshots.is_some() {
+            missing.extend(strict.loading());
+        }
+        missing
     }
 
     /// Names the tables that are catching up. In all others, readers on this node see every

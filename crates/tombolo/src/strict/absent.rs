@@ -84,6 +84,14 @@ impl Strict {
         ABSENT.to_owned()
     }
 
+    pub(crate) fn loading(&self) -> Option<String> {
+        None
+    }
+
+    pub(crate) fn may_lack(&self, _: Option<&str>) -> Option<String> {
+        None
+    }
+
     pub(crate) async fn look_up(&self, _: &str, _: Duration) -> Result<(), Unchanged> {
         Ok(())
     }

@@ -73,15 +73,30 @@ impl Strict {
         Some(status)
     }
 
+    /// Returns a reason to wait until the files of the log have been read for the first time.
+    pub(crate) fn loading(&self) -> Option<String> {
+        let is_loading = !self.shown.borrow().is_loaded;
+        is_loading.then(|| "this node is still reading the log of its strict tables".to_owned())
+    }
+
+    /// See [`Node::may_lack`](crate::Node::may_lack).
+    pub(crate) fn may_lack(&self, only: Option<&str>) -> Option<String> {
+        self.loading().or_else(|| {
+            let is_awaited = self.shown.borrow().awaits(only);
+            is_awaited.then(|| {
+                // The files of the group may be lost on all nodes.
+                self.group.want();
+                self.unavailable()
+            })
+        })
+    }
+
     /// Waits until this node knows if a strict table has a name that its tables lack.
     pub(crate) async fn look_up(&self, name: &str, patience: Duration) -> Result<(), Unchanged> {
         let mut shown = self.shown.subscribe();
         let loaded = async { drop(shown.wait_for(|shown| shown.is_loaded).await) };
         self.engine.life().unless_ended(loaded).await.ok_or(Unchanged::Stopped)?;
-        let is_known = |shown: &Shown| {
-            shown.told.as_ref().is_none_or(|told| !told.contains(name))
-                || shown.catalog.as_ref().is_some_and(|catalog| catalog.named(name).is_some())
-        };
+        let is_known = |shown: &Shown| !shown.awaits(Some(name));
         let known = async {
             while timeout(TICK, shown.wait_for(is_known)).await.is_err() {
                 // The files of the group may be lost on all nodes.

@@ -130,6 +130,15 @@ pub(super) struct Shown {
     pub(super) told_numbers: BTreeSet<u8>,
 }
 
+impl Shown {
+    /// Returns true if the catalog lacks a name that was told: `only` that one, or any.
+    pub(super) fn awaits(&self, only: Option<&str>) -> bool {
+        let is_shown = |name| self.catalog.as_ref().is_some_and(|it| it.named(name).is_some());
+        let mut told = self.told.iter().flatten().map(String::as_str);
+        told.any(|name| only.is_none_or(|only| only == name) && !is_shown(name))
+    }
+}
+
 /// Returns the readings of this node's clocks.
 pub(super) fn clocks() -> Clocks {
     Clocks { steady: steady().0 as i64, cluster: now().0 as i64 }

@@ -1,11 +1,14 @@
 //! Backups and restores.
 
-use crate::common::{PATIENCE, content, cut_apart, equal, start, transact, until, value, whole};
+use crate::common::{
+    PATIENCE, builder, content, cut_apart, equal, start, transact, until, value, whole,
+};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored, RestoredTable};
 use tombolo::raw::{AtomicOp, Edit, Expect, cluster_time};
 use tombolo::{Ack, Consistency, Database, Declaration, Kind, Node, Policy, Versioned};
+use tombolo_world::{apply, simulated};
 
 pub async fn file(node: &Node, only: Option<&str>) -> Vec<u8> {
     node.backup(only).await.unwrap().flat_map(Result::unwrap).collect()
@@ -265,4 +268,15 @@ async fn a_backup_that_is_not_read_is_given_up_and_harms_no_other() {
     assert_eq!(stalled.next(), Some(Err(BackupError::TooSlow { table: "t".into() })));
     assert_eq!(stalled.next(), None, "the file gets no trailer");
     assert_eq!(counts(&restored(&node, &file, true).await[0]), [0, 80, 0, 0]);
+}
+
+#[apply(simulated)]
+async fn a_node_that_has_not_joined_does_not_take_its_cluster_for_empty() {
+    let empty = file(&start("other", &[]).await, None).await;
+    let node = builder("n1").expect(2).start().await.unwrap();
+    assert!(matches!(node.backup(None).await, Err(BackupError::TablesUnknown(_))));
+    let restored = try_restore(&node, &empty, options(false, true)).await;
+    assert!(matches!(restored, Err(RestoreError::TablesUnknown(_))));
+    let dropped = node.admin().drop_table("t").await.unwrap_err();
+    assert!(dropped.to_string().contains("has not joined"), "{dropped}");
 }

@@ -194,3 +194,26 @@ async fn a_worker_that_drops_its_futures_gets_every_job_of_a_strict_queue() {
     let (_dir, _nodes, databases) = trio().await;
     crate::cancelling::work_impatiently(&databases[1]).await;
 }
+
+#[apply(simulated)]
+async fn a_node_that_has_just_started_is_not_ready_or_backed_up_without_its_strict_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = async || builder("n1").data_dir(dir.path()).start().await.unwrap();
+    let first = start().await;
+    table(&first).await.insert("a", &1).await.unwrap();
+    first.leave().await;
+
+    let second = start().await;
+    until("it has its table", || {
+        let status = second.status();
+        assert!(!status.ready || !status.tables.is_empty());
+        status.ready
+    })
+    .await;
+    second.leave().await;
+
+    let third = start().await;
+    let backup = file(&third, None).await;
+    let restored = try_restore(&third, &backup, options(true, false)).await.unwrap();
+    assert_eq!(restored.tables.len(), 1);
+}

@@ -213,6 +213,9 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
     });
     let number = number.transpose()?;
     let name = number.map_or_else(|| quoted(args.at(1), 256), |number| shared.table_name(number));
+    if number.is_none() {
+        shared.look_up(Some(&name)).await?;
+    }
     let table = match (shared.node.raw_table(&name), number) {
         (Some(table), Some(number)) if !shared.is_settled(&table, number) => {
             shared.open_database(number).await?
