@@ -10,6 +10,8 @@
 //!   never stay apart while they are linked.
 //! - A peer whose link ends before it has answered is reported as down. `foca` never probes it, and
 //!   the link alone has made it a member that is up.
+//! - A member that has objected to a suspicion is not told that it is down. One that is told so
+//!   goes on probing under its new identity.
 //! - A process that was held up (suspended, or starved of CPU) does not declare the others down for
 //!   it. A timer that would do so is postponed once if it comes late, so that answers that wait in
 //!   the sockets count.
@@ -238,6 +240,8 @@ impl Swim {
                 self.give_up(peer);
                 Ok(())
             }
+            // `foca` would tell the member all the same that it is down.
+            Wake::Foca { timer, .. } if self.is_refuted(&timer) => Ok(()),
             Wake::Foca { timer, put_off } => match self.grace(&timer) {
                 // This process was held up, and answers may wait in the sockets. So the member gets
                 // its time to answer once more.
@@ -341,7 +345,12 @@ impl Swim {
         if self.announcing {
             self.outbox.wake(ANNOUNCE_AGAIN, Wake::AnnounceAgain);
         }
-        self.announce_to_missing()
+        for peer in self.linked.values() {
+            if !self.counts_as_up(peer) {
+                self.foca.announce(peer.clone(), &mut self.outbox)?;
+            }
+        }
+        Ok(())
     }
 
     /// Reports a peer as down, unless it is linked again, or has been heard of meanwhile.
@@ -357,13 +366,10 @@ impl Swim {
         self.told.get(&peer.name) == Some(&Told { started: peer.started, up: true })
     }
 
-    fn announce_to_missing(&mut self) -> Result<(), foca::Error> {
-        for peer in self.linked.values() {
-            if !self.counts_as_up(peer) {
-                self.foca.announce(peer.clone(), &mut self.outbox)?;
-            }
-        }
-        Ok(())
+    /// Returns true for the timer of a suspicion to which its member has objected.
+    fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
+        let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
+        self.foca.iter_members().any(|it| it.id() == member_id && it.incarnation() != *incarnation)
     }
 
     /// Ends every call: reports changes of the members, even if the call failed half way.
@@ -371,10 +377,14 @@ impl Swim {
         if std::mem::take(&mut self.outbox.renewed) {
             self.agitated = true;
             self.outbox.wake(CALM, Wake::Calmed);
-            // Two nodes that gave each other up take new identities at the same time, each after a
-            // packet to the other's old one. Only this announcement tells each of them the new
-            // identity of the other.
-            result = result.and(self.announce_to_missing());
+            // With a new identity `foca` probes nobody until it gets news. If a split began just
+            // then, all members would stay up.
+            result = result.and(self.foca.apply_many(std::iter::empty(), false, &mut self.outbox));
+            // Two nodes may take new identities at one time, each after a packet to the other's
+            // old one. Only this announcement tells each of them the new identity of the other.
+            for peer in self.linked.values() {
+                result = result.and(self.foca.announce(peer.clone(), &mut self.outbox));
+            }
         }
         if std::mem::take(&mut self.outbox.members_changed) {
             self.tell_members();

@@ -71,6 +71,10 @@ fn nobody_is_declared_down_for_a_short_pause_or_a_short_cut() {
                 network.run(5_000 + seed % 777);
             }
             assert_eq!(network.downs(), 0, "seed {seed}, {names}, {pause} ms");
+            assert!(network.machines.values().all(|it| it.swim.foca.identity().bump == 0));
+            // The nodes still watch each other.
+            network.kill("a");
+            network.run_until_heard("a", false, "", 6_000);
             network.assert_no_errors();
         }
     }
@@ -111,6 +115,19 @@ fn a_resumed_node_lets_a_suspect_refute_before_declaring_it_down() {
         network.run(10_000);
         assert_eq!(network.downs(), 0, "seed {seed}");
     }
+}
+
+#[test]
+fn a_node_that_is_cut_off_just_after_it_was_declared_down_gives_up_the_others() {
+    let mut network = Network::mesh(0, "ab");
+    network.kill("b");
+    network.run(10);
+    let [dst, src] = ["a", "b"].map(|name| Identity::new(&id(name), &address(name)));
+    let header = Header { src, src_incarnation: 0, dst, message: Message::TurnUndead };
+    let mut packet = Vec::new();
+    PostcardCodec.encode_header(&header, &mut packet).unwrap();
+    network.step("a", |swim| swim.received(&packet));
+    network.run_until_heard("b", false, "", 6_000);
 }
 
 #[test]
