@@ -503,7 +503,8 @@ fn a_right_that_has_not_arrived_before_the_join_is_not_denied() {
     client.refused("select 0", &["LOADING"]);
     web::refused(web::get(two.http, "/api/v1/status"), 503, &["not joined"]);
     one.node.admin().heal();
-    until("the node has joined", || client.call("select 0") == "OK");
+    until("the node has joined", || two.node.status().ready);
+    until("the right has arrived", || client.call("select 0") == "OK");
     client.refused("get a", &["NOPERM"]);
 }
 
