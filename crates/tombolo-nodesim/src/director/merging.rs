@@ -6,7 +6,7 @@ use super::health::listing;
 use crate::client::{Client, Outcome, number};
 use crate::cluster::{Holder, Node, tell_of};
 use crate::story::fail;
-use crate::verdict::Promise;
+use crate::verdict::{Action, Promise};
 use tombolo_world::chance::{self, one_of, percent};
 
 /// The limit that an alteration sets, in bytes.
@@ -42,6 +42,24 @@ impl Director {
         let answer = taken.as_ref().map_or_else(|miss| miss.text(), |_| "OK");
         tell_of(&[node], &format!("{step:?} {name}: {answer:.100}"));
         taken.map(|by| self.merging.push(Merging { name, step, by })).is_ok()
+    }
+
+    /// Drops a table while a node that has saved it is stopped, and restarts all others. Only their
+    /// files can tell that node of the drop.
+    pub(super) async fn drop_unheard(&mut self) -> Outcome<()> {
+        self.calm_down().await;
+        let mut nodes = self.cluster.members();
+        nodes.retain(|node| node.has_disk);
+        let [node, .., absent] = nodes[..] else { return Ok(()) };
+        let name = format!("shop{}", chance::any() >> 32);
+        self.take_step(node, &name, Step::Create).await?;
+        self.strike(Action::Stop, absent).await;
+        let by = self.take_step(node, &name, Step::Drop).await?;
+        tell_of(&[node], &format!("Drop {name}: OK"));
+        self.merging.push(Merging { name, step: Step::Drop, by });
+        self.strike(Action::StopAll, node).await;
+        self.mend_all().await;
+        Ok(())
     }
 
     async fn take_step(&self, node: &'static Node, name: &str, step: Step) -> Outcome<Holder> {

@@ -90,6 +90,9 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
 
 async fn direct(mut director: Director) {
     let cluster = director.cluster;
+    if cluster.plan.nodes >= 3 && !director.is_old && percent(10) {
+        director.found_alone().await;
+    }
     director.create_databases().await;
     director.wait_until_whole().await;
     let mut clients: Vec<_> =
@@ -113,6 +116,9 @@ async fn direct(mut director: Director) {
         director.step().await;
     }
     director.upgrade().await;
+    if percent(if cluster.plan.disks < cluster.plan.nodes { 60 } else { 5 }) {
+        director.restart_one_voter().await;
+    }
     director.mend_all().await;
     sleep(seconds(2)).await;
     cluster.is_over.set(true);
@@ -146,6 +152,7 @@ impl Director {
         let is_done = match action {
             Action::FinishUpgrade => self.finish_upgrade().await,
             Action::MoveCluster => self.move_cluster().await,
+            Action::Failovers if percent(25) => self.freeze_leader().await.is_ok(),
             Action::Failovers => self.fail_over().await,
             Action::FreezeFollower => self.freeze_follower().await,
             Action::IdleAbsence => self.idle_absence().await,
@@ -156,6 +163,7 @@ impl Director {
             Action::RemoveNode => self.remove_node().await,
             Action::ReplaceMachines => self.replace_machines().await,
             Action::ChangeTables => self.change_tables().await,
+            Action::ChangeMergingTable if percent(10) => self.drop_unheard().await.is_ok(),
             Action::ChangeMergingTable => self.change_merging_table().await,
             Action::Restore => self.restore().await,
             fault => self.inject(fault).await,

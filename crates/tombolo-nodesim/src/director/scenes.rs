@@ -1,9 +1,10 @@
 //! Single faults in a whole cluster, with promises that hold only then.
 //!
-//! Each function returns false if the cluster has no place for it now.
+//! A function that returns false has found no place for its scene now.
 
+use super::faults::Fault;
 use super::{Director, seconds};
-use crate::client::{Client, Outcome, number, text};
+use crate::client::{self, Client, Outcome, number, text};
 use crate::cluster::Node;
 use crate::story::fail;
 use crate::verdict::{Action, Promise};
@@ -66,7 +67,7 @@ impl Director {
         if creates {
             writer.ask(&format!("TOMBOLO CREATE beside{}", chance::any())).await?;
         }
-        let set = writer.ask(&format!("SET {state} new")).await;
+        let set = writer.ask(&format!("SET {state} second")).await;
         let plan = &self.cluster.plan;
         let ways = WAYS * (1 + u32::from(creates));
         if set.is_err() || now() - began > seconds(1) + ways * plan.delay.max(plan.tick) {
@@ -75,6 +76,8 @@ impl Director {
         }
         writer.ask(&format!("RPUSH {jobs} job")).await?;
         sleep(chance::millis(0..one_of([500, 10_000]))).await;
+        // Its link may have ended by now, so that this write does not wait in its socket.
+        writer.ask(&format!("SET {state} new")).await?;
         let get = format!("GET {state}");
         let read = spawn_local(async move { reader.ask(&get).await });
         self.mend_all().await;
@@ -92,6 +95,65 @@ impl Director {
             fail(Promise::Pauses, text);
         }
         Ok(())
+    }
+
+    /// Freezes the leader of the ordered database while a request for a free key is on its way.
+    /// When it wakes, it must not give away the key that another client has got meanwhile.
+    pub(super) async fn freeze_leader(&mut self) -> Outcome<()> {
+        self.calm_down().await;
+        let mut nodes = self.cluster.members();
+        nodes.sort_by_key(|node| node.name());
+        let [leader, other, _, ..] = nodes[..] else { return Ok(()) };
+        let key = format!("seat:{}", chance::any());
+        let mut client = self.client_of(other, 2).await?;
+        self.strike(Action::Freeze, leader).await;
+        let _ = client.ask(&format!("SET {key} early NX")).await;
+        let late = client.ask(&format!("SET {key} late NX")).await?;
+        self.mend_all().await;
+        let holder = self.client_of(leader, 2).await?.ask(&format!("GET {key}")).await?;
+        if text(&late) == "OK" && text(&holder) == "early" {
+            fail(Promise::OneHolder, format!("{} has given {key} away again", leader.name()));
+        }
+        Ok(())
+    }
+
+    /// Cuts off a node of a cluster that has no strict table yet. It must not create one.
+    pub(super) async fn found_alone(&mut self) {
+        let node = self.cluster.any_member();
+        sleep(seconds(5)).await;
+        self.strike(Action::Isolate, node).await;
+        sleep(seconds(6)).await;
+        if client::ask(self.cluster, node, "TOMBOLO CREATE lone CONSISTENCY strict").await.is_ok() {
+            fail(Promise::OneOrder, format!("{} has created a strict table alone", node.name()));
+        }
+        self.mend_each().await;
+    }
+
+    /// Stops all nodes, and starts those without a disk and a single voter, whose disk is slow.
+    /// The voter must know of its strict table from its first reply on.
+    pub(super) async fn restart_one_voter(&mut self) {
+        self.calm_down().await;
+        let (mut others, mut first): (Vec<_>, Vec<_>) =
+            self.cluster.members().into_iter().partition(|node| node.has_disk);
+        let voter = others.remove(0);
+        first.push(voter);
+        self.strike(Action::StopAll, voter).await;
+        self.faults = vec![Fault::Down(others)];
+        self.strike(Action::SlowDisk, voter).await;
+        self.mend(Fault::Down(first)).await;
+        let name = &self.cluster.live_databases()[0].name;
+        let deadline = now() + seconds(30);
+        while let Err(miss) = self.client_of(voter, name).await
+            && now() < deadline
+        {
+            if miss.text().contains("there is no table") {
+                fail(Promise::TablesStay, format!("{} starts with {miss:?}", voter.name()));
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+        let slow = self.faults.pop().expect("the disk was sound");
+        self.mend(slow).await;
+        self.hold_still().await;
     }
 
     /// Lets all clocks jump and come back, perhaps while no node runs. A lease from the meantime

@@ -45,7 +45,7 @@ impl Merging {
             let _ = self.read_elsewhere(database, cluster, client).await;
             return;
         }
-        match chance::within(0..10) {
+        match chance::within(0..12) {
             0..4 => {
                 let member = next();
                 if client.ask(&format!("SADD set {member}")).await.is_ok() {
@@ -73,6 +73,16 @@ impl Merging {
                 let mut state = self.0.borrow_mut();
                 state.tried += u64::from(!matches!(outcome, Err(Miss::Refused(_))));
                 state.increments.extend(outcome.ok().map(|_| client.holder()));
+            }
+            9..11 => {
+                // In an eventual table, only the second command goes to the leader.
+                let key = format!("own:{}", next());
+                if client.ask(&format!("SET {key} 1")).await.is_ok()
+                    && let Ok(Reply::Bulk(None)) = client.ask(&format!("GETDEL {key}")).await
+                {
+                    let text = format!("GETDEL {key} has overtaken its SET on {}", client.holder());
+                    database.broken(Promise::OwnWrites, text);
+                }
             }
             _ => {
                 let Ok(members) = client.ask("SMEMBERS set").await else { return };

@@ -377,4 +377,40 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         right: "near.is_empty() && !cx.catalog[id].opens_in_its_site()",
         wrong: "!far.is_empty()",
     },
+    Planted {
+        name: "a node that wakes does not wait for the peers that it has lost",
+        file: "tombolo/src/engine/waking.rs",
+        right: "may_return && !engine.driver.lock().members().has_ended(peer)",
+        wrong: "false",
+    },
+    Planted {
+        name: "a node without a leader answers reads",
+        file: "tombolo/src/strict/asking.rs",
+        right: "self.group.want();",
+        wrong: "if call.is_none() { return Ok(super::state::answered(&[])); } self.group.want();",
+    },
+    Planted {
+        name: "a request of an old reign is executed",
+        file: "tombolo/src/strict/host.rs",
+        right: "term: reign",
+        wrong: "term: { let present = *self.claimed.borrow(); present }",
+    },
+    Planted {
+        name: "the leader waits for no peer",
+        file: "tombolo/src/engine/requests.rs",
+        right: "Ack::All | Ack::Stable => None",
+        wrong: "Ack::All | Ack::Stable => Some(1)",
+    },
+    Planted {
+        name: "a node that reads its log says that a table does not exist",
+        file: "tombolo/src/node/health.rs",
+        right: "only.is_some_and(|name| self.raw_table(name).is_some())",
+        wrong: "true",
+    },
+    Planted {
+        name: "no suspicion ends with a verdict",
+        file: "tombolo/src/swim/mod.rs",
+        right: "it.id() == member_id && it.incarnation() != *incarnation",
+        wrong: "it.id() == member_id",
+    },
 ];
