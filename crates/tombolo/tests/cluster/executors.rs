@@ -82,7 +82,7 @@ fn call_tables(node: &Node, consistency: Consistency) {
 fn call_keys(db: &Database) {
     let mut watch = db.watch("watched");
     assert!(poll_once(watch.changed()).is_pending());
-    block_on(db.counter("watched").add(1)).unwrap();
+    block_on(db.with_ack(Ack::All, PATIENCE).counter("watched").add(1)).unwrap();
     assert!(block_on(watch.changed()));
     let value = db.value::<u32>("value");
     each!(value.insert(&1), value.insert_new(&2), value.touch(PATIENCE), value.touch(None));
@@ -147,6 +147,7 @@ fn call_node(node: &Node) {
     each!(node.ping("a"), node.ping_all(SHORT), node.wait_for_ready(SHORT));
     each!(node.wait_for_members(9, SHORT), node.subscribe("news"), node.admin().save("t"));
     each!(node.capture(&node.raw_tables()), node.backup(None), node.wait_while_behind());
+    each!(node.look_up(None));
     let backup = block_on(node.backup(Some("t"))).into_iter().flatten();
     let file: Vec<u8> = backup.flatten().flatten().collect();
     let mut restore = node.restore(options(false, false));
