@@ -87,8 +87,12 @@ pub(crate) fn decode_batch<'a>(
     }
     replaces.clear();
     let mut table = None;
-    // The list grows with the ops that are there, so that a forged count reserves no memory.
-    let mut ops: Vec<(OpRef<'a>, usize, usize)> = Vec::new();
+    // A forged count reserves little memory.
+    let room = count.min(16) as usize;
+    // Two lists, because collecting a list of pairs would shrink its block. Each rest that stays in
+    // use then leaves a hole in the heap, which is just too small for the next batch.
+    let mut ops: Vec<OpRef<'a>> = Vec::with_capacity(room);
+    let mut bounds = Vec::with_capacity(room);
     for _ in 0..count {
         let length = reader.u32("length of an op")? as usize;
         let op = reader.take("op", length)?;
@@ -101,20 +105,20 @@ pub(crate) fn decode_batch<'a>(
             return Err(reader.unknown("table of an op", of.0));
         }
         // An origin numbers the writes of a batch without a gap.
-        let expected = ops.last().map(|(last, ..)| last.entry.dot.seq.saturating_add(1));
+        let expected = ops.last().map(|last| last.entry.dot.seq.saturating_add(1));
         if expected.is_some_and(|expected| op.entry.dot.seq != expected) {
             return Err(reader.error("sequence numbers", Problem::Order));
         }
-        ops.push((op, after, replaces.len()));
+        ops.push(op);
+        bounds.push((after, replaces.len()));
     }
     reader.end()?;
     // `replaces` may have been reallocated while it grew, so the ops can borrow their slices only
     // now.
     let mut start = 0;
-    let ops = ops.into_iter().map(|(op, after, end)| {
-        let (after, replaces) = replaces[start..end].split_at(after);
+    for (op, (after, end)) in ops.iter_mut().zip(bounds) {
+        (op.after, op.replaces) = replaces[start..end].split_at(after);
         start = end;
-        OpRef { replaces, after, ..op }
-    });
-    Ok((table.expect("the batch has ops"), ops.collect()))
+    }
+    Ok((table.expect("the batch has ops"), ops))
 }
