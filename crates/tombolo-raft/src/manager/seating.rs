@@ -53,14 +53,16 @@ impl Group {
 
     /// Returns true if the other voters still need this node for a change that can be made.
     fn awaits_successor(&self, replica: &Replica) -> bool {
-        let members = replica.metrics().membership_config;
+        let metrics = replica.metrics();
+        let members = metrics.membership_config;
+        // The nodes that stay may lack this entry, and would then still need the former voters.
+        let is_uncommitted = metrics.committed_membership_config.log_id() != members.log_id();
         let voters: BTreeSet<Seat> = members.voter_ids().collect();
         let is_changing = members.membership().get_joint_config().len() > 1;
         let able = self.able_peers();
         let has_successor = !able.is_subset(&voters) && 2 * able.len() > voters.len();
-        voters.contains(&replica.seat)
-            && self.has_followed_within(2 * PATIENCE)
-            && (is_changing || has_successor)
+        self.has_followed_within(2 * PATIENCE)
+            && (is_uncommitted || voters.contains(&replica.seat) && (is_changing || has_successor))
     }
 
     /// Asks the best voter to lead, if this node does. Returns true if it has asked.
