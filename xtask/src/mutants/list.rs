@@ -15,6 +15,9 @@ pub(super) use nodes::PLANTED;
 /// A fault outside of the core, which the simulator of whole nodes must catch.
 pub(super) struct Planted {
     pub(super) name: &'static str,
+    /// The seed at which the search begins, best one that has caught the fault. A seed keeps its
+    /// plan when the code changes, so it is likely to do so again.
+    pub(super) first: u64,
     /// File to change, below `crates`.
     pub(super) file: &'static str,
     /// The text to replace, which must occur exactly once, inside a function.

@@ -25,7 +25,8 @@ pub(super) fn run(root: &Path, names: &[String]) -> Result<ExitCode> {
     let simulator = build(&copy, &["build", "--package", "tombolo-nodesim"])?;
     let mut survivors = 0;
     for fault in chosen {
-        let Some((seed, promise)) = simulate(&simulator, fault.name, "1", SEEDS)? else {
+        let first = fault.first.to_string();
+        let Some((seed, promise)) = simulate(&simulator, fault.name, &first, SEEDS)? else {
             println!("{:<62}  NOT CAUGHT", fault.name);
             survivors += 1;
             continue;
@@ -49,7 +50,7 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
     Ok(())
 }
 
-fn change(&Planted { name, file, right, wrong }: &Planted) -> Change {
+fn change(&Planted { name, file, right, wrong, .. }: &Planted) -> Change {
     Change { name, file: Path::new("crates").join(file), right, wrong }
 }
 
