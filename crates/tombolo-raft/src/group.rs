@@ -185,11 +185,12 @@ impl Group {
         self.replica().map(|replica| replica.seat).filter(|seat| !self.votes(*seat))
     }
 
-    /// Returns true if a seat votes, as far as this node knows.
+    /// Returns true if a seat votes, as far as this node knows. Until the loss of its vote is
+    /// committed, the others may need it.
     pub fn votes(&self, seat: u64) -> bool {
-        let has_it =
-            |it: Arc<Replica>| it.metrics().membership_config.voter_ids().any(|it| it == seat);
-        self.replica().is_some_and(has_it)
+        let Some(metrics) = self.replica().map(|replica| replica.metrics()) else { return false };
+        let both = [metrics.membership_config, metrics.committed_membership_config];
+        both.iter().any(|members| members.voter_ids().any(|it| it == seat))
     }
 
     /// Returns the seats of all voters and learners, with the names under which they joined.

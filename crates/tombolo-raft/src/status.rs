@@ -6,17 +6,18 @@ use std::path::Path;
 use tombolo_status::StrictMember;
 
 /// Explains why a node that belongs to a group hears from no leader.
-pub(crate) fn without_leader(members: &[StrictMember]) -> String {
+pub(crate) fn without_leader(members: &[StrictMember], has_majority: bool) -> String {
     let voters = members.iter().filter(|member| member.votes);
     let missing: Vec<&str> = voters.clone().filter(|it| !it.up).map(|it| &*it.name).collect();
     let voters = voters.count();
     let remedy = "If a majority is lost for good, run `tombolo recover`";
     if voters == 0 {
         format!("the group has no leader that has taken this node in. {remedy}")
-    } else if 2 * missing.len() >= voters {
+    } else if !has_majority {
+        let of = if 2 * missing.len() < voters { " of both the old and the new ones" } else { "" };
         format!(
-            "this node reaches {} of {voters} voters, which is no majority; start or connect {}. \
-             {remedy}",
+            "this node reaches {} of {voters} voters, which is no majority{of}; start or connect \
+             {}. {remedy}",
             voters - missing.len(),
             missing.join(", ")
         )

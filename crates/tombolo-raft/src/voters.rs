@@ -39,6 +39,14 @@ pub(crate) fn size_for(nodes: usize) -> usize {
     if nodes <= 2 { nodes } else { (nodes.min(MOST) - 1) | 1 }
 }
 
+/// Returns the number of further voters that may fail, or `None` if too few work. A joint
+/// configuration has two sets of voters, and needs a majority of each.
+pub(crate) fn spare(sets: &[BTreeSet<Seat>], working: &BTreeSet<Seat>) -> Option<usize> {
+    let of =
+        |set: &BTreeSet<Seat>| set.intersection(working).count().checked_sub(set.len() / 2 + 1);
+    sets.iter().map(of).min()?
+}
+
 /// Returns the voters that the group should have. They are the present ones if the fit members
 /// would be no majority of the others. `is_whole` is true if no member of the cluster is absent.
 pub(crate) fn wanted(members: &Members, is_whole: bool) -> BTreeSet<Seat> {
@@ -123,6 +131,16 @@ mod tests {
 
     fn after(words: &str) -> Vec<Seat> {
         wanted(&members(words), true).into_iter().collect()
+    }
+
+    #[test]
+    fn a_change_of_the_voters_needs_a_majority_of_the_old_and_of_the_new_ones() {
+        let joint = [[1, 2, 3].into(), [1, 2, 3, 4, 5].into()];
+        assert_eq!(spare(&joint, &[3, 4, 5].into()), None);
+        assert_eq!(spare(&joint, &[1, 2].into()), None);
+        assert_eq!(spare(&joint, &[1, 2, 3, 4, 5].into()), Some(1));
+        assert_eq!(spare(&joint[1..], &[3, 4, 5].into()), Some(0));
+        assert_eq!(spare(&[], &[1].into()), None);
     }
 
     /// Makes the changes until there is none, and returns the zones of the voters.

@@ -1,6 +1,6 @@
 //! The state of this node, as its host and its peers are told it.
 
-use super::state::{Manager, TICK};
+use super::state::{Manager, TICK, spare};
 use crate::group::Leader;
 use crate::host::Stage;
 use crate::network::{Condition, Hello, Listed, Message};
@@ -69,11 +69,7 @@ impl Manager {
 
     /// Makes a leader whose disk hangs fall silent, if the other voters can elect one of them.
     fn mute(&self, metrics: &Metrics, hangs: bool) {
-        let voters = || metrics.membership_config.voter_ids();
-        let is_spare = || {
-            let able = self.group.able_peers();
-            2 * voters().filter(|seat| able.contains(seat)).count() > voters().count()
-        };
+        let is_spare = || spare(metrics, &self.group.able_peers()).is_some();
         self.group.network.is_muted.store(hangs && is_spare(), Relaxed);
     }
 
@@ -115,9 +111,7 @@ impl Manager {
     fn survives(&self, metrics: &Metrics, hangs: bool) -> Option<u32> {
         let mut able = self.group.able_peers();
         able.extend((!hangs).then_some(self.standing.seat));
-        let voters = || metrics.membership_config.voter_ids();
-        let working = voters().filter(|seat| able.contains(seat)).count();
-        working.checked_sub(voters().count() / 2 + 1).map(|spare| spare as u32)
+        spare(metrics, &able).map(|spare| spare as u32)
     }
 
     /// Assembles the status, and notes a lasting reason against founding a group.
@@ -143,7 +137,10 @@ impl Manager {
         let unavailable = match heard {
             Some(_) => (!self.group.has_followed_within(BEHIND)).then(|| status::BEHIND.to_owned()),
             None => (fault.clone().or_else(|| unfounded.map(|it| it.to_string()))).or_else(|| {
-                self.standing.charter.as_ref().map(|_| status::without_leader(&members))
+                self.standing.charter.as_ref()?;
+                let present = self.present.values().map(|node| node.seat).collect();
+                let has_majority = metrics.is_some_and(|it| spare(it, &present).is_some());
+                Some(status::without_leader(&members, has_majority))
             }),
         };
         StrictStatus {

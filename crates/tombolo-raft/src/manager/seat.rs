@@ -1,6 +1,6 @@
 //! This node's seat: its start and its stop, faults of its files, and recoveries.
 
-use super::state::{Fault, Manager, PATIENCE};
+use super::state::{Fault, Manager, PATIENCE, spare};
 use crate::directory::{Directory, blocking};
 use crate::host::Stage;
 use crate::log::Log;
@@ -168,18 +168,16 @@ impl Manager {
                 "this node has no log on its disk; recover on a node that has one".to_owned()
             );
         };
-        let members = self.members(metrics);
-        let voters = members.iter().filter(|member| member.votes);
         let is_reached = |name: &String| *name == self.group.name || links.contains_key(name);
-        let reached = voters.clone().filter(|member| member.up && is_reached(&member.name));
-        if 2 * reached.count() > voters.count() {
+        let reached = self.present.iter().filter(|(name, _)| is_reached(name));
+        if spare(metrics, &reached.map(|(_, node)| node.seat).collect()).is_some() {
             return Err("this node reaches a majority of the voters: nothing is lost".to_owned());
         }
         Ok(())
     }
 
     /// Returns true if this node is one of two voters, and the other has come back with an empty
-    /// disk. A recovery loses nothing then, because no entry is committed without this node.
+    /// disk, and no entry can have been committed without this node. A recovery loses nothing then.
     pub(super) fn has_lost_its_partner(&self, metrics: &Metrics) -> bool {
         let membership = metrics.membership_config.membership();
         let [voters] = &membership.get_joint_config()[..] else { return false };
@@ -188,9 +186,19 @@ impl Manager {
             successor.is_some_and(|node| node.can_vote && node.charter == self.standing.charter)
                 && self.present.values().all(|node| node.seat != *seat)
         };
+        let is_not_ahead = |seat: Seat| {
+            let peers = self.group.network.peers.lock();
+            let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
+            hellos.find(|it| it.standing.seat == seat).is_some_and(|it| {
+                !it.has_leader && (!it.standing.can_vote || it.last_entry <= self.told.0.last_entry)
+            })
+        };
         voters.len() == 2
             && voters.contains(&self.standing.seat)
             && voters.iter().any(is_lost)
+            // Two voters become three, or one, by a single entry that does not need this node.
+            && membership.non_write_voter_ids().all(is_not_ahead)
+            && !self.around.retired.contains(&self.standing.seat)
             && self.may_recover(Some(metrics)).is_ok()
     }
 

@@ -7,6 +7,7 @@ use crate::network::Hello;
 use crate::replica::lease;
 use crate::rules::{self, Present, Standing};
 use crate::types::{Metrics, Seat};
+use crate::voters;
 use openraft::Instant as _;
 use openraft::{ServerState, TokioInstant};
 use std::collections::{BTreeMap, BTreeSet};
@@ -142,6 +143,11 @@ impl Manager {
             metrics.last_quorum_acked.is_some_and(|at| *at <= now && now - *at < longest);
         metrics.state == ServerState::Leader && (is_alone || is_fresh)
     }
+}
+
+/// See [`voters::spare`].
+pub(super) fn spare(metrics: &Metrics, working: &BTreeSet<Seat>) -> Option<usize> {
+    voters::spare(metrics.membership_config.membership().get_joint_config(), working)
 }
 
 /// Returns the number of a leader's entries that a member lacks.

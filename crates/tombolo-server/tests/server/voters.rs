@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use tombolo::StopReason;
+use tombolo::{Node, StopReason};
 use tombolo_platform::task::{block_on, sleep};
 use tombolo_world::{apply, simulated};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::support::fleet::{Fleet, insist};
 use crate::support::until;
@@ -184,4 +185,73 @@ fn nodes_that_are_stopped_count_for_the_founding_until_they_are_forgotten() {
         insist(&mut operator, &format!("tombolo forget {name}"));
     }
     insist(&mut operator, create);
+}
+
+/// Two voters, with the names of the leader and the follower.
+fn pair() -> (Fleet, [&'static str; 2]) {
+    let fleet = counting("n1 n2");
+    ["n1", "n2"].iter().for_each(|name| fleet.until_voters(name, "n1 n2"));
+    sleep(Duration::from_secs(2));
+    let leads = fleet.group("n1").leader.unwrap() == "n1";
+    (fleet, if leads { ["n1", "n2"] } else { ["n2", "n1"] })
+}
+
+/// Cuts a leader's link to a peer, between its choice of new voters and the entry that has them.
+struct CutAtChange(Node, &'static str);
+
+impl<S: tracing::Subscriber> Layer<S> for CutAtChange {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        if event.metadata().target() == "tombolo_raft::manager::seating" {
+            self.0.admin().cut(self.1).unwrap();
+        }
+    }
+}
+
+/// Waits until the leader of two voters has changed their number, and the follower has missed that.
+fn miss_change(fleet: &Fleet, [leader, follower]: [&'static str; 2]) {
+    let cut = CutAtChange(fleet[leader].node.clone(), follower);
+    let _listening = tracing::subscriber::set_default(tracing_subscriber::registry().with(cut));
+    until("the voters change", || fleet.group(leader).voters().count() != 2);
+    assert_eq!(fleet.group(follower).voters().count(), 2);
+}
+
+#[apply(simulated)]
+fn a_voter_that_has_missed_the_promotion_of_a_third_does_not_recover_without_it() {
+    let (mut fleet, [leader, follower]) = pair();
+    fleet.start("n3");
+    miss_change(&fleet, [leader, follower]);
+    fleet.stop(follower);
+    assert_eq!(next_id(&fleet, leader), 2);
+    fleet.stop(&format!("n3 {leader}"));
+    fleet.wipe(leader);
+    fleet.start("n1 n2");
+    sleep(Duration::from_secs(10));
+    fleet.start("n3");
+    assert_eq!(next_id(&fleet, follower), 3);
+}
+
+#[apply(simulated)]
+fn a_removed_voter_does_not_recover_by_itself() {
+    let (mut fleet, [leader, follower]) = pair();
+    let mut operator = fleet[leader].connect();
+    operator.send(format!("tombolo remove {follower}\r\n"));
+    miss_change(&fleet, [leader, follower]);
+    assert_eq!(next_id(&fleet, leader), 2);
+    fleet.stop(leader);
+    fleet.wipe(leader);
+    fleet.start(leader);
+    sleep(Duration::from_secs(10));
+    fleet[leader].connect().refused("select ids", &["TRYAGAIN", "tombolo recover"]);
+}
+
+#[apply(simulated)]
+fn a_removed_leader_stays_until_the_other_voter_knows_that_it_is_alone() {
+    let (fleet, [leader, follower]) = pair();
+    let mut operator = fleet[follower].connect();
+    operator.send(format!("tombolo remove {leader}\r\n"));
+    miss_change(&fleet, [leader, follower]);
+    sleep(Duration::from_secs(10));
+    fleet[leader].node.admin().heal();
+    assert!(matches!(block_on(fleet[leader].node.stopped()), StopReason::Removed));
+    assert_eq!(next_id(&fleet, follower), 2);
 }
