@@ -143,9 +143,18 @@ impl Libraries {
         known
     }
 
-    /// Returns all libraries, sorted by name.
-    pub(crate) fn all(&self) -> Vec<Arc<Loaded>> {
-        self.known().all.clone()
+    /// Fails while this node may lack libraries of its cluster. Other tables can be served before.
+    pub(crate) fn check_filled(&self) -> Done {
+        let table = self.node.raw_table(LIBRARIES);
+        let is_filled = table.map_or_else(|| self.node.has_joined(), |table| table.is_writable());
+        // The first library creates the table. A ready node refuses no client while it opens.
+        if is_filled || self.node.missing().is_empty() { Ok(()) } else { Err(Failure::Loading) }
+    }
+
+    /// Returns all libraries, sorted by name. Fails as [`Libraries::check_filled`].
+    pub(crate) fn all(&self) -> Result<Vec<Arc<Loaded>>, Failure> {
+        self.check_filled()?;
+        Ok(self.known().all.clone())
     }
 
     /// Returns the library that has a function, and true if the function only reads.

@@ -270,10 +270,41 @@ fn a_strict_table_does_not_end_the_wait_of_the_others_for_the_expected_nodes() {
         if has_table {
             insist(&mut client, "select 7");
             assert_eq!(insist(&mut client, "get lock"), "ada");
+            client.refused("function list", &["LOADING"]);
         }
         fleet.start("n3");
         fleet.until_whole();
         assert_eq!(insist(&mut fleet["n1"].connect(), "get session"), Value::Null);
         fleet["n1"].connect().call("tombolo drop locks");
     }
+}
+
+#[apply(simulated)]
+fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
+    let mut fleet = locked();
+    fleet.expect = Some(3);
+    fleet.stop("n1");
+    let library = b"#!lua name=late\nredis.register_function('one', function() return 1 end)";
+    let mut loader = fleet["n2"].connect();
+    loader.command(&[b"function", b"load", library]);
+    assert_eq!(loader.reply(), "late");
+    fleet.stop("n2 n3");
+    fleet.start("n1 n2");
+    for name in ["n1", "n2"] {
+        let mut client = fleet[name].connect();
+        insist(&mut client, "select 7");
+        assert_eq!(insist(&mut client, "get lock"), "ada");
+        for line in ["function list", "function dump", "function delete late", "fcall_ro two 0"] {
+            client.refused(line, &["LOADING"]);
+        }
+    }
+    let mut client = fleet["n1"].connect();
+    client.ask("select 7", "+OK|");
+    client.send("set a 1\r\nfcall one 0\r\n");
+    client.expect("+OK\r\n");
+    assert!(client.line().starts_with("-LOADING"));
+    fleet.start("n3");
+    fleet.until_whole();
+    assert_eq!(insist(&mut client, "fcall one 0"), 1);
+    client.refused("fcall two 0", &["Function not found"]);
 }

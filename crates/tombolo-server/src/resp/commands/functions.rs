@@ -83,7 +83,7 @@ async fn load(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 }
 
 async fn delete(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.shared.libraries.all();
+    let libraries = session.shared.libraries.all()?;
     let found = libraries.into_iter().find(|it| it.library.name.as_bytes() == args.at(2));
     let found = found.ok_or_else(|| Failure::other("ERR Library not found"))?;
     apply(session, Change::deleting(vec![found.library.name.clone()]), reply).await
@@ -96,7 +96,7 @@ async fn flush(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
     if !args.get(2).is_none_or(is_mode) {
         return Err(Failure::other("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"));
     }
-    let libraries = session.shared.libraries.all().into_iter();
+    let libraries = session.shared.libraries.all()?.into_iter();
     apply(session, Change::deleting(libraries.map(|it| it.library.name.clone()).collect()), reply)
         .await
 }
@@ -115,7 +115,7 @@ async fn restore(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         _ => return Err(Failure::other(text)),
     };
     let texts = Some(Texts::Dump(args.at(2).to_vec()));
-    let libraries = if flushes { session.shared.libraries.all() } else { Vec::new() };
+    let libraries = if flushes { session.shared.libraries.all()? } else { Vec::new() };
     let gone = libraries.into_iter().map(|it| it.library.name.clone()).collect();
     let change = Change { texts, gone, replaces, replies_with_name: false };
     apply(session, change, reply).await
@@ -131,7 +131,7 @@ async fn apply(session: &mut Session, change: Change, reply: &mut Reply) -> Resu
     let Change { texts, gone, replaces, replies_with_name } = change;
     let table = session.shared.libraries.table().await?;
     let new = load_all(session, &table, texts).await?;
-    let mut kept = session.shared.libraries.all();
+    let mut kept = session.shared.libraries.all()?;
     kept.retain(|known| gone.binary_search(&known.library.name).is_err());
     let is_new = |known: &Loaded| new.iter().any(|it| it.library.name == known.library.name);
     if let Some(known) = kept.iter().find(|known| is_new(known) && !replaces) {
@@ -205,7 +205,7 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
             }
         }
     }
-    let mut found = session.shared.libraries.all();
+    let mut found = session.shared.libraries.all()?;
     // Redis compares the names of libraries without regard to case.
     let pattern = pattern.map(<[u8]>::to_ascii_lowercase);
     keep_matching(&mut found, pattern.as_deref(), |it| {
@@ -233,7 +233,7 @@ fn describe(reply: &mut Reply, function: &LibraryFunction) {
 }
 
 fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
-    let libraries = session.shared.libraries.all();
+    let libraries = session.shared.libraries.all()?;
     reply.bulk(&rdb::encode_libraries(libraries.iter().map(|it| &it.source[..])));
     Ok(())
 }

@@ -14,7 +14,7 @@ use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
 use crate::resp::session::queue::Queue;
 use crate::resp::shared::Shared;
-use crate::resp::sources::{Stored, is_long_script, writes};
+use crate::resp::sources::{Stored, check_arrived, is_long_script, writes};
 
 /// Size of a transaction's commands on data, in bytes, above which no short run is tried.
 const LONG_FROM: usize = 256 << 10;
@@ -49,6 +49,7 @@ pub(super) fn check(
         session.check_open()?;
         session.check_not_typed()?;
         level15::check_command(&session.shared.node, spec)?;
+        check_arrived(&session.shared, spec, args)?;
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
 use crate::resp::session::Session;
-use crate::resp::sources::{Stored, writes};
+use crate::resp::sources::{Stored, check_arrived, writes};
 
 /// Maximum number of commands that travel together. The leader runs them under the table's lock.
 const MOST: usize = 512;
@@ -146,6 +146,7 @@ impl Pipeline {
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
             || check_command(&session.shared.node, spec).is_err()
+            || check_arrived(&session.shared, spec, args).is_err()
         {
             return false;
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tombolo::Node;
 use tombolo::raw::Value;
 use tombolo_redis::protocol::Args;
-use tombolo_redis::spec::{Route, ScriptKind, Spec};
+use tombolo_redis::spec::{Done, Route, ScriptKind, Spec};
 use tombolo_redis::{Source, lua, spec};
 
 pub(crate) use scripts::{Scripts, load, note_use, prepare_for_sites};
@@ -75,6 +75,17 @@ impl Stored {
         };
         Source { name: &self.name, text, only_reads: self.only_reads }
     }
+}
+
+/// Refuses the call of a function that may still be on its way to this node. A client loads a
+/// missing script again, but not a function.
+#[inline]
+pub(crate) fn check_arrived(shared: &Shared, spec: &Spec, args: Args<'_>) -> Done {
+    if !matches!(spec.run, spec::Run::Script(ScriptKind::Function)) {
+        return Ok(());
+    }
+    let filled = shared.libraries.check_filled();
+    filled.or_else(|loading| shared.libraries.with_function(args.at(1)).map(drop).ok_or(loading))
 }
 
 /// Returns the text that a reference names, if `node` has it. Takes no lock.
