@@ -127,6 +127,18 @@ mod tests {
     use crate::insider::until;
     use crate::node::Node;
 
+    #[test]
+    fn a_stall_does_not_end_at_once_because_it_has_broken_a_link() {
+        let detector = Detector {
+            ping_interval: ASKS_EVERY,
+            silence_timeout: 20 * ASKS_EVERY,
+            ..Detector::default()
+        };
+        let woken = steady();
+        hear_from(&Mesh::default(), &detector, &woken.0.into(), ["lost".to_owned()].into());
+        assert!(steady().since(woken) >= millis(detector.silence_timeout));
+    }
+
     #[tokio::test]
     async fn a_node_is_busy_during_a_long_step_but_not_for_ever() {
         // With this interval the nodes' own threads do not beat during the test.

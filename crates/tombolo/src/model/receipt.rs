@@ -11,9 +11,10 @@ use tombolo_core::{Dot, Incarnation};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Ack {
-    /// Every node that was linked at the time of the write. A node that goes down meanwhile is no
-    /// longer waited for. A node whose links keep breaking is waited for again once it has caught
-    /// up. In a [zonal](crate::Consistency::Zonal) table, only the nodes of this node's site count.
+    /// Every node that was linked at the time of the write. A node that goes down or falls silent
+    /// meanwhile is no longer waited for. A node whose links keep breaking is waited for again once
+    /// it has caught up. In a [zonal](crate::Consistency::Zonal) table, only the nodes of this
+    /// node's site count.
     #[default]
     All,
     /// This node alone. The others get the write as fast as they can. A writer that is faster than

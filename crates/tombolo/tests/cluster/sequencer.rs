@@ -30,6 +30,7 @@ macro_rules! on_both {
 on_both!(
     calls_wait_behind_a_long_one_in_the_order_in_which_they_came,
     a_read_does_not_wait_for_a_long_call,
+    a_long_call_takes_effect_once_although_the_leader_gets_a_new_link,
     a_call_whose_caller_has_left_is_not_executed,
     a_watched_key_must_not_come_and_go_while_its_call_waits,
     a_watch_sees_the_call_just_before_its_own,
@@ -180,6 +181,21 @@ async fn a_read_does_not_wait_for_a_long_call(mut cluster: Cluster) {
     assert_eq!(long.await.unwrap().as_deref(), Ok("a0"));
     for table in &cluster.tables {
         assert_eq!(read(table, "log").await.as_deref(), Some("a0"));
+    }
+}
+
+async fn a_long_call_takes_effect_once_although_the_leader_gets_a_new_link(mut cluster: Cluster) {
+    // The log then begins a new reign. By chance, the round of the old one is still proposed.
+    for calls in 1..=12 {
+        let (gate, begun) = set_procedures(&cluster.nodes);
+        cluster.begun = begun;
+        let long = cluster.hold_up().await;
+        cluster.nodes[0].admin().cut(cluster.nodes[2].name()).unwrap();
+        cluster.nodes[0].admin().heal();
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        drop(gate);
+        assert_eq!(long.await.unwrap(), Ok("0".repeat(calls)));
+        whole(&cluster.nodes).await;
     }
 }
 

@@ -4,25 +4,11 @@ use super::Planted;
 
 pub(in super::super) const PLANTED: &[Planted] = &[
     Planted {
-        name: "the leader answers reads without a majority",
-        first: 1,
-        file: "tombolo/src/strict/log.rs",
-        right: "chores.barriers.push((job.id, job.term))",
-        wrong: "self.send_reply(job.id, answered(&[]), *self.applied.borrow())",
-    },
-    Planted {
         name: "an uncertain write is repeated or refused",
         first: 224,
         file: "tombolo/src/strict/asking.rs",
         right: "call.is_some()",
         wrong: "false",
-    },
-    Planted {
-        name: "a round of an old reign is applied",
-        first: 1,
-        file: "tombolo/src/strict/applying.rs",
-        right: "reign == self.reign.borrow().id",
-        wrong: "reign | 1 != 0",
     },
     Planted {
         name: "a follower reads before it has caught up with its barrier",
@@ -145,13 +131,6 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "false",
     },
     Planted {
-        name: "a voter that is forgotten right after its goodbye keeps its vote",
-        first: 1,
-        file: "tombolo-raft/src/manager/seating.rs",
-        right: "since.elapsed() < SETTLED",
-        wrong: "false",
-    },
-    Planted {
         name: "the server reads without a barrier",
         first: 278,
         file: "tombolo-server/src/resp/session/barrier.rs",
@@ -223,13 +202,6 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "Asking { call, copies, timeout, after: 0 }",
     },
     Planted {
-        name: "the leader does not tell which peers lack a write",
-        first: 1,
-        file: "tombolo/src/engine/serving.rs",
-        right: "missing.to_vec()",
-        wrong: "Vec::new()",
-    },
-    Planted {
         name: "an alteration does not reach the running table",
         first: 526,
         file: "tombolo/src/engine/effects.rs",
@@ -256,13 +228,6 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         file: "tombolo/src/snapshot/mod.rs",
         right: "self.save(engine).await",
         wrong: "()",
-    },
-    Planted {
-        name: "a node that was frozen does not wait for unlinked peers",
-        first: 1,
-        file: "tombolo/src/mesh/pulse.rs",
-        right: "mesh.named(name).is_some_and(has_answered)",
-        wrong: "mesh.named(name).is_none_or(has_answered)",
     },
     Planted {
         name: "a write after SELECT waits for the table before",

@@ -62,6 +62,20 @@ async fn all_writers_waiting_for_a_peer_are_answered_when_the_peer_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_follower_is_told_which_peers_lack_its_write_through_the_leader() {
+    let (nodes, _tables, freezer) = three().await;
+    let mut squares = Vec::new();
+    for node in &nodes {
+        squares.push(node.open::<tombolo::Table<u32, u32>>("squares").await.unwrap());
+    }
+    squares[1].insert_new(&1, &1).ack(Ack::Count(3)).timeout(PATIENCE).await.unwrap();
+    let _frozen = freezer.freeze().await;
+    let late = squares[1].insert_new(&2, &4).timeout(Duration::from_secs(1)).await.unwrap_err();
+    let tombolo::WriteError::Timeout(late) = late else { panic!("{late}") };
+    assert_eq!(late.missing, ["n3"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn waiters_with_fewer_acks_or_shorter_timeouts_are_answered_independently() {
     let (_nodes, tables, freezer) = three().await;
     let frozen = freezer.freeze().await;
