@@ -176,7 +176,7 @@ pub trait Store {
 
     /// Stops counting the collection of the record `lifetime` as a key, if it has expired at
     /// `time`. Returns true only once for each expiry, and only if the collection had members and
-    /// no string lies beside it, which has an expiry of its own.
+    /// no string lasted as long, which has an expiry of its own.
     fn note_expiry(&mut self, _lifetime: &[u8], _time: Millis) -> bool {
         false
     }

@@ -293,3 +293,20 @@ fn more_changes_than_a_table_keeps_end_its_subscribers_and_empty_the_caches() {
     subscriber.expect_end();
     cache.expect(">2\r\n$10\r\ninvalidate\r\n_\r\n");
 }
+
+#[apply(simulated)]
+fn an_unswept_string_does_not_hide_the_next_expiry_of_its_key() {
+    let (server, mut client) = server();
+    let mut subscriber = server.connect();
+    client.ask("config set notify-keyspace-events Kx", "+OK|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    for next in ["hset k a 1", "rpush k a", "sadd k a", "zadd k 1 a", "xadd k * a 1", "incr k"] {
+        for commands in [&["set k 1", "incr k"][..], &[next], &["set k a"], &[next]] {
+            commands.iter().for_each(|command| _ = client.call(command));
+            client.ask("pexpire k 100", ":1|");
+            assert_eq!(subscriber.reply()[2], "expired", "{commands:?}");
+            client.ask("exists k", ":0|");
+        }
+    }
+    subscriber.ask("ping", "*2|$4|pong|$0||");
+}

@@ -112,29 +112,26 @@ impl Collections {
         self.item(key).is_some_and(|record| self.counts(key, Standing::of_record(&record)))
     }
 
-    /// Does what [`Store::note_expiry`](tombolo_core::Store::note_expiry) describes.
+    /// Stops counting a collection that has expired at `now`. Returns its deadline, only once.
     pub(crate) fn note_expiry(
         &self,
         key: &[u8],
         now: Millis,
         has_string: impl FnOnce() -> bool,
-    ) -> bool {
+    ) -> Option<Millis> {
         if self.deadlines.read().is_noted(key) {
-            return false;
+            return None;
         }
-        let has_expired = self.get(key, now).is_some_and(|found| {
-            found.lifetime().is_some_and(|it| it.deadline <= now) && found.has_hidden_members()
-        });
-        if !has_expired {
-            return false;
-        }
+        let deadline = self.get(key, now).and_then(|found| {
+            let deadline = found.lifetime()?.deadline;
+            (deadline <= now && found.has_hidden_members()).then_some(deadline)
+        })?;
         let counted = self.is_counted(key);
         self.deadlines.write().note(key);
-        let is_alone = !has_string();
-        if counted && !self.is_counted(key) && is_alone {
+        if counted && !self.is_counted(key) && !has_string() {
             self.count_key(false);
         }
-        is_alone
+        Some(deadline)
     }
 
     /// Returns true if the lifetime of a key hides a member at `now`, or will at its deadline.

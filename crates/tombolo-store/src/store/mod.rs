@@ -289,8 +289,14 @@ impl Store for ConcurrentStore {
     }
 
     fn note_expiry(&mut self, lifetime: &[u8], time: Millis) -> bool {
-        let note = |key| self.records.collections.note_expiry(key, time, || self.has_string(key));
-        PartKey::parse(lifetime).is_some_and(|it| note(it.key))
+        let Some(PartKey { key, .. }) = PartKey::parse(lifetime) else { return false };
+        let noted = self.records.collections.note_expiry(key, time, || self.has_string(key));
+        let Some(deadline) = noted else { return false };
+        // A string that has expired earlier only waits for the sweep.
+        let last = Millis(deadline.0.saturating_sub(1));
+        let mut is_alone = true;
+        self.entries(key, &mut |string| is_alone &= !string.is_visible(last));
+        is_alone
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {
