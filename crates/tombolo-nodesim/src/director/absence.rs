@@ -129,7 +129,8 @@ impl Director {
         for key in &keys {
             expected.push(key.look(&mut client).await?);
         }
-        if busy.has_disk && percent(40) {
+        // A node that starts alone and without a disk cannot know which numbers are strict.
+        if busy.has_disk && percent(40) && (idle.has_disk || idle.runs()) {
             self.let_start_first(others).await;
         }
         self.mend_all().await;

@@ -125,7 +125,11 @@ impl Run {
             let popped = worker.await.expect("a panic ends the run")?;
             found += popped.elements().last().map_or("-", text);
         }
-        self.expect(&found, "abc", Sight::LineJudged);
+        // Ballast can keep the push from a node for over 0.5 s. Its waiters then lose their turn.
+        let has_all = found.len() == 3 && "abc".chars().all(|job| found.contains(job));
+        if !(self.cluster.plan.has_ballast && has_all) {
+            self.expect(&found, "abc", Sight::LineJudged);
+        }
         Ok(())
     }
 
