@@ -4,11 +4,14 @@ use std::io::BufRead;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use tombolo::Node;
 use tombolo_server::resp::Settings;
+use tombolo_world::disk::Health;
+use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, until, web};
+use crate::support::{Client, Server, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -99,7 +102,11 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     fleet.start("n3");
     fleet.database("n3", 2).refused("select 7", &["TRYAGAIN"]);
     assert!(has_table(&fleet, "n3", "db7"));
-    fleet.start("n2");
+    // Nor does a node that meets only this one.
+    fleet.stop("n1");
+    fleet.start("n4");
+    fleet.database("n4", 2).refused("select 7", &["TRYAGAIN"]);
+    fleet.start("n1 n2");
     assert_eq!(insist(&mut fleet.database("n3", 7), "get lock"), "ada");
 }
 
@@ -307,4 +314,25 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
     fleet.until_whole();
     assert_eq!(insist(&mut client, "fcall one 0"), 1);
     client.refused("fcall two 0", &["Function not found"]);
+}
+
+#[apply(simulated)]
+fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |builder| Server::built(builder, Settings::default(), false);
+    let voter = || Node::builder().name("n1").data_dir(dir.path());
+    let first = start(voter());
+    first.connect().ask(LOCKS, "+OK|");
+    let mut client = first.connect();
+    client.ask("select 7", "+OK|");
+    client.ask("set lock ada nx", "+OK|");
+    drop(first);
+    *Process::running().unwrap().machine.disk.health.lock() = Health::Slow;
+    for _ in 0..5 {
+        let learner = start(Node::builder().name("n2").expect(2));
+        let _voter = start(voter().join([learner.node.status().address]));
+        let mut client = learner.connect();
+        insist(&mut client, "select 7");
+        assert_eq!(insist(&mut client, "get lock"), "ada");
+    }
 }

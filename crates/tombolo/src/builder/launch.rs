@@ -38,9 +38,10 @@ const SUBSCRIPTIONS: Duration = Duration::from_millis(500);
 const PORT_FREED: Duration = Duration::from_secs(2);
 
 impl NodeBuilder {
-    /// Starts the node. Returns once the addresses that are known at the start were tried, or after
-    /// 2 s. The node may not be ready then: see [`Node::wait_for_ready`]. If its name is still
-    /// taken, it tries again for 8 s, in case the other process has just ended.
+    /// Starts the node. It reads its files, and returns once the addresses that are known at the
+    /// start were tried, or after 2 s. The node may not be ready then: see
+    /// [`Node::wait_for_ready`]. If its name is still taken, it tries again for 8 s, in case the
+    /// other process has just ended.
     ///
     /// # Errors
     ///
@@ -122,10 +123,12 @@ impl NodeBuilder {
             engine.spawn_vital(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
         let strict = strict::start(&engine, dir.clone(), logged_names);
-        engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), Arc::clone(&strict)));
+        let handle = Handle::new(Arc::clone(&engine), Arc::clone(&strict), thread);
+        // Before any link: a peer that hears of no strict table may give its number to another.
+        strict.loaded().await;
+        engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), strict));
         let pulse =
             Pulse::start(Arc::clone(engine.mesh()), self.detector).map_err(StartError::Thread)?;
-        let handle = Handle::new(Arc::clone(&engine), strict, thread);
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
         node.leave_when_removed(dir);
         spawn_hooks(&node, self.hooks, self.down_hooks);

@@ -226,11 +226,7 @@ impl Node {
     pub(crate) fn missing(&self) -> Vec<String> {
         let strict = &self.handle.strict;
         let is_led = strict.has_tables() && strict.outage().is_none();
-        let mut missing = readiness::missing(self.engine(), is_led);
-        if missing.is_empty() && self.snapshots.is_some() {
-            missing.extend(strict.loading());
-        }
-        missing
+        readiness::missing(self.engine(), is_led)
     }
 
     /// Names the tables that are catching up. In all others, readers on this node see every

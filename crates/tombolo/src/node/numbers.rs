@@ -29,8 +29,8 @@ impl Admin<'_> {
     }
 
     /// Returns true if the [doubt](Admin::doubt_about) about a number also concerns a table that
-    /// this node has under it: a peer has told that the number is a strict table's, or the files
-    /// of the log are not read yet. A restore can leave a `db7` beside the strict database 7.
+    /// this node has under it: a peer has told that the number is a strict table's. A restore
+    /// can leave a `db7` beside the strict database 7.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn is_told_strict(self, number: u8) -> bool {
         self.node.handle.strict.is_told(number)

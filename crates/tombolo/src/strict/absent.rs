@@ -84,9 +84,7 @@ impl Strict {
         ABSENT.to_owned()
     }
 
-    pub(crate) fn loading(&self) -> Option<String> {
-        None
-    }
+    pub(crate) async fn loaded(&self) {}
 
     pub(crate) fn may_lack(&self, _: Option<&str>) -> Option<String> {
         None

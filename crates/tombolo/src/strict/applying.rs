@@ -127,7 +127,7 @@ impl Strict {
         let is_first = self.shown.borrow().catalog.is_none();
         if stage == Stage::Current || stage == Stage::Loaded && is_first {
             self.show(&mut node);
-            // Links that were made while the files were read have had no greeting.
+            // Links that were made before the first catalog lack its names.
             self.engine.mesh().links().iter().filter(|_| is_first).for_each(|it| self.greet(it));
         }
         if stage == Stage::Current {
@@ -137,7 +137,6 @@ impl Strict {
         let mut told = None;
         self.shown.send_modify(|shown| {
             shown.stage = stage;
-            shown.is_loaded |= stage > Stage::Loading;
             told = shown.told.take_if(|_| stage == Stage::Current);
             shown.told_numbers.retain(|_| stage != Stage::Current);
         });

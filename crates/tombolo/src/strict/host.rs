@@ -6,6 +6,7 @@ use crate::clock::now;
 use crate::engine::Engine;
 use crate::engine::parts::links::StrictEnd;
 use crate::mesh::link::Link;
+use crate::model::error::StopReason;
 use crate::model::start_error::StartError;
 use crate::sequencer::{Job, Sequencer};
 use std::collections::BTreeSet;
@@ -69,6 +70,12 @@ pub(crate) fn start(
         let stop = running.engine.life().ended();
         Arc::clone(&running.group).run(dir.map(|dir| dir.join(FOLDER)), stop).await;
     });
+    let watched = Arc::clone(&strict);
+    engine.spawn(async move {
+        // Only a panic ends the group before its node.
+        watched.ended.cancelled().await;
+        watched.engine.stop(StopReason::Panicked);
+    });
     let group = Arc::clone(&strict.group);
     let had_strict = engine.tables().had_strict();
     engine.spawn(async move {
@@ -127,11 +134,19 @@ impl Node {
 }
 
 impl Strict {
-    /// Tells a peer the names and numbers of the strict tables, if this node knows them.
+    /// Tells a peer the names and numbers of the strict tables, if this node knows of a group.
+    /// Even without any, the peer then gives no number to another table.
     pub(super) fn greet(&self, link: &Link) {
-        let Some(catalog) = self.shown.borrow().catalog.clone() else { return };
+        let is_bound = self.group.is_bound();
         let names = self.shown_names().into_iter().collect();
-        let numbers = catalog.facts.numbers.keys().copied().collect();
+        let shown = self.shown.borrow();
+        let has_heard = (is_bound || shown.told.is_some()) && self.engine.upgrade().level() > 15;
+        if shown.catalog.is_none() && !has_heard {
+            return;
+        }
+        let logged = shown.catalog.iter().flat_map(|catalog| catalog.facts.numbers.keys());
+        let numbers = logged.chain(&shown.told_numbers).copied().collect();
+        drop(shown);
         link.send_strict(false, &[&encode(&Message::Names { names, numbers })]);
     }
 }

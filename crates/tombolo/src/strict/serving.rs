@@ -73,29 +73,26 @@ impl Strict {
         Some(status)
     }
 
-    /// Returns a reason to wait until the files of the log have been read for the first time.
-    pub(crate) fn loading(&self) -> Option<String> {
-        let is_loading = !self.shown.borrow().is_loaded;
-        is_loading.then(|| "this node is still reading the log of its strict tables".to_owned())
+    /// Waits until the files of the log have been read or given up, or the node has ended.
+    pub(crate) async fn loaded(&self) {
+        let mut shown = self.shown.subscribe();
+        let loaded = async { drop(shown.wait_for(|shown| shown.stage > Stage::Loading).await) };
+        self.engine.life().unless_ended(loaded).await;
     }
 
     /// See [`Node::may_lack`](crate::Node::may_lack).
     pub(crate) fn may_lack(&self, only: Option<&str>) -> Option<String> {
-        self.loading().or_else(|| {
-            let is_awaited = self.shown.borrow().awaits(only);
-            is_awaited.then(|| {
-                // The files of the group may be lost on all nodes.
-                self.group.want();
-                self.unavailable()
-            })
+        let is_awaited = self.shown.borrow().awaits(only);
+        is_awaited.then(|| {
+            // The files of the group may be lost on all nodes.
+            self.group.want();
+            self.unavailable()
         })
     }
 
     /// Waits until this node knows if a strict table has a name that its tables lack.
     pub(crate) async fn look_up(&self, name: &str, patience: Duration) -> Result<(), Unchanged> {
         let mut shown = self.shown.subscribe();
-        let loaded = async { drop(shown.wait_for(|shown| shown.is_loaded).await) };
-        self.engine.life().unless_ended(loaded).await.ok_or(Unchanged::Stopped)?;
         let is_known = |shown: &Shown| !shown.awaits(Some(name));
         let known = async {
             while timeout(TICK, shown.wait_for(is_known)).await.is_err() {
@@ -103,7 +100,8 @@ impl Strict {
                 self.group.want();
             }
         };
-        timeout(patience, known).await.map_err(|_| Unchanged::NoMajority(self.unavailable()))
+        let known = self.engine.life().unless_ended(timeout(patience, known)).await;
+        known.ok_or(Unchanged::Stopped)?.map_err(|_| Unchanged::NoMajority(self.unavailable()))
     }
 
     pub(crate) fn table_of_number(&self, number: u8) -> Option<String> {
@@ -112,8 +110,7 @@ impl Strict {
 
     /// See [`Admin::is_told_strict`](crate::admin::Admin::is_told_strict).
     pub(crate) fn is_told(&self, number: u8) -> bool {
-        let shown = self.shown.borrow();
-        shown.told_numbers.contains(&number) || shown.told.is_some() && !shown.is_loaded
+        self.shown.borrow().told_numbers.contains(&number)
     }
 
     /// See [`Admin::doubt_about`](crate::admin::Admin::doubt_about).

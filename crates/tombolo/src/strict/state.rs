@@ -66,8 +66,8 @@ pub(super) enum Message {
     Change { reign: u64, number: u64 },
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
-    /// The sender belongs to a group, whose tables have these names and numbers. It is sent once
-    /// on each link, as soon as the sender knows them.
+    /// The sender knows of a group, whose tables have at least these names and numbers. It is sent
+    /// on each new link, and again when the sender gets its first catalog.
     Names { names: Vec<String>, numbers: Vec<u8> },
     /// The time of a node, for its leader.
     Time(Told),
@@ -121,8 +121,6 @@ pub(super) struct Shown {
     /// Number of times that `catalog` was set.
     pub(super) changes: u64,
     pub(super) stage: Stage,
-    /// True once the files have been read for the first time.
-    pub(super) is_loaded: bool,
     /// The names that the node's files or its peers have told, if they know of a group. They count
     /// until the log has caught up.
     pub(super) told: Option<BTreeSet<String>>,

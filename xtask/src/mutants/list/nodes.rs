@@ -433,7 +433,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         wrong: "Ack::All | Ack::Stable => Some(1)",
     },
     Planted {
-        name: "a node that reads its log says that a table does not exist",
+        name: "a node that has just started says that a table does not exist",
         first: 172,
         file: "tombolo/src/node/health.rs",
         right: "only.is_some_and(|name| self.raw_table(name).is_some())",
