@@ -49,6 +49,9 @@ pub trait Host: Send + Sync + 'static {
     /// Applies a committed command. Returns an error if it does not follow from the state.
     fn apply(&self, command: &[u8]) -> io::Result<()>;
 
+    /// Returns true if a command asks to [retire](Surroundings::retired) a seat.
+    fn retires(&self, command: &[u8], seat: u64) -> bool;
+
     /// Notes that all entries up to `index` are applied.
     fn applied(&self, index: u64);
 

@@ -164,6 +164,24 @@ impl Replica {
         self.arriving.lock().take_if(|(known, _)| *known == number).map(|(_, snapshot)| snapshot)
     }
 
+    /// Returns true if this seat is retired, or its log has an entry for that which may be
+    /// committed.
+    pub(crate) async fn may_be_retired(&self, host: &dyn Host) -> io::Result<bool> {
+        let metrics = self.metrics();
+        let first = metrics.last_applied.map_or(0, |last| last.index + 1);
+        let mut log = self.log.clone();
+        for index in first..metrics.last_log_index.map_or(0, |last| last + 1) {
+            for entry in log.try_get_log_entries(index..=index).await? {
+                if let EntryPayload::Normal(command) = entry.payload
+                    && host.retires(&command.0, self.seat)
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(host.surroundings().retired.contains(&self.seat))
+    }
+
     /// Stops the replica, and applies the rest of its log: a leader may have acknowledged that.
     pub(crate) async fn stop_at_the_end(&self, host: &dyn Host) -> io::Result<()> {
         let place = self.stop().await.and_then(|place| place.last_log_id);

@@ -178,9 +178,13 @@ impl Manager {
 
     /// Returns true if this node is one of two voters, and the other has come back with an empty
     /// disk, and no entry can have been committed without this node. A recovery loses nothing then.
-    pub(super) fn has_lost_its_partner(&self, metrics: &Metrics) -> bool {
+    pub(super) async fn has_lost_its_partner(
+        &self,
+        replica: &Replica,
+        metrics: &Metrics,
+    ) -> io::Result<bool> {
         let membership = metrics.membership_config.membership();
-        let [voters] = &membership.get_joint_config()[..] else { return false };
+        let [voters] = &membership.get_joint_config()[..] else { return Ok(false) };
         let is_lost = |seat: &Seat| {
             let successor = membership.get_node(seat).and_then(|name| self.present.get(name));
             successor.is_some_and(|node| node.can_vote && node.charter == self.standing.charter)
@@ -193,13 +197,13 @@ impl Manager {
                 !it.has_leader && (!it.standing.can_vote || it.last_entry <= self.told.0.last_entry)
             })
         };
-        voters.len() == 2
+        Ok(voters.len() == 2
             && voters.contains(&self.standing.seat)
             && voters.iter().any(is_lost)
+            && self.may_recover(Some(metrics)).is_ok()
             // Two voters become three, or one, by a single entry that does not need this node.
             && membership.non_write_voter_ids().all(is_not_ahead)
-            && !self.around.retired.contains(&self.standing.seat)
-            && self.may_recover(Some(metrics)).is_ok()
+            && !replica.may_be_retired(&*self.group.network.host).await?)
     }
 
     /// Makes this node the only voter, with the state at the end of its log.

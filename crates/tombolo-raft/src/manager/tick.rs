@@ -66,7 +66,9 @@ impl Manager {
             }
         }
         self.publish(replica.as_deref().zip(metrics.as_ref()), last_entry);
-        if metrics.as_ref().is_some_and(|metrics| self.has_lost_its_partner(metrics)) {
+        if let (Some(replica), Some(metrics)) = (&replica, &metrics)
+            && self.has_lost_its_partner(replica, metrics).await?
+        {
             tracing::warn!("the other voter has lost its files, and this one has all writes");
             return self.recover().await;
         }

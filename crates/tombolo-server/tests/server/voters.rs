@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tombolo::{Node, StopReason};
 use tombolo_platform::task::{block_on, sleep};
+use tombolo_world::disk::Health;
+use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
@@ -237,6 +239,25 @@ fn a_removed_voter_does_not_recover_by_itself() {
     operator.send(format!("tombolo remove {follower}\r\n"));
     miss_change(&fleet, [leader, follower]);
     assert_eq!(next_id(&fleet, leader), 2);
+    assert_no_recovery_without(&mut fleet, leader);
+}
+
+/// For all that it knows, the leader has committed the removal, and has gone on alone.
+#[apply(simulated)]
+fn a_voter_that_has_only_logged_its_removal_does_not_recover_by_itself() {
+    let (mut fleet, [leader, follower]) = pair();
+    let set_disks = |health| *Process::running().unwrap().machine.disk.health.lock() = health;
+    let mut operator = fleet[leader].connect();
+    set_disks(Health::Hanging);
+    operator.send(format!("tombolo remove {follower}\r\n"));
+    sleep(Duration::from_millis(200));
+    fleet[leader].node.admin().cut(follower).unwrap();
+    set_disks(Health::Sound);
+    assert_no_recovery_without(&mut fleet, leader);
+}
+
+/// Replaces the leader's disk, and checks that the group then waits for an operator.
+fn assert_no_recovery_without(fleet: &mut Fleet, leader: &str) {
     fleet.stop(leader);
     fleet.wipe(leader);
     fleet.start(leader);

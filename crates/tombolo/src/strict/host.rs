@@ -1,6 +1,7 @@
 //! The node as its group sees it, and the start of both.
 
-use super::state::{Message, Refusal, Strict, encode};
+use super::catalog::Change;
+use super::state::{Command, Message, Refusal, Strict, encode};
 use super::timeline::Timeline;
 use crate::clock::now;
 use crate::engine::Engine;
@@ -201,6 +202,14 @@ impl Host for Node {
 
     fn apply(&self, command: &[u8]) -> io::Result<()> {
         self.strict()?.apply(command)
+    }
+
+    fn retires(&self, command: &[u8], seat: u64) -> bool {
+        let Ok((Command::Change { .. }, change)) = postcard::take_from_bytes(command) else {
+            return false;
+        };
+        let change = postcard::from_bytes(change);
+        matches!(change, Ok(Change::Retire { seats, .. }) if seats.contains(&seat))
     }
 
     fn applied(&self, index: u64) {
