@@ -12,17 +12,27 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Bytes that a disk must take before a node that could not write tries again.
 const ROOM: usize = 1 << 20;
 
-pub(crate) struct Directory(pub(crate) PathBuf);
+/// A directory for the group alone, which is created once there is a group.
+pub struct Directory {
+    pub(crate) path: PathBuf,
+    _lock: Box<dyn Send + Sync>,
+}
 
 impl Directory {
+    /// `lock` keeps other nodes away from `path`. It is held until the group has ended, and no
+    /// thread reads its log any more.
+    pub fn new(path: PathBuf, lock: impl Send + Sync + 'static) -> Directory {
+        Directory { path, _lock: Box::new(lock) }
+    }
+
     /// Reads the seat and the group of this node. `None` if it has never been bound to one.
     pub(crate) fn identity(&self) -> io::Result<Option<(Seat, Charter)>> {
-        let bytes = match disk::read(&self.0.join("identity")) {
+        let bytes = match disk::read(&self.path.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 // `create` leaves `identity.tmp`, so that a crash before `bind` is no loss.
-                let is_lost = exists(&self.0)
-                    && !exists(&self.0.join("identity.tmp"))
-                    && disk().list(&self.0)?.iter().any(|path| exists(&path.join("log")));
+                let is_lost = exists(&self.path)
+                    && !exists(&self.path.join("identity.tmp"))
+                    && disk().list(&self.path)?.iter().any(|path| exists(&path.join("log")));
                 let missing = || io::Error::other("the file `identity` is missing");
                 return if is_lost { Err(missing()) } else { Ok(None) };
             }
@@ -41,11 +51,11 @@ impl Directory {
         let mut bytes =
             postcard::to_extend(&(seat, charter), IDENTITY.to_vec()).map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
-        disk::save(&self.0.join("identity"), &bytes)?;
+        disk::save(&self.path.join("identity"), &bytes)?;
         // Only a new seat has the marker.
-        let _ = disk().remove_file(&self.0.join("identity.tmp"));
+        let _ = disk().remove_file(&self.path.join("identity.tmp"));
         let Some(previous) = previous else { return Ok(()) };
-        let mut older = disk().list(&self.0)?;
+        let mut older = disk().list(&self.path)?;
         older.retain(|path| disk().kind(path) == Some(Kind::Directory));
         older.retain(|path| *path != previous && *path != self.of(seat));
         older.iter().try_for_each(|path| disk().remove_dir_all(path))
@@ -53,22 +63,22 @@ impl Directory {
 
     /// Fails if the disk has no room for the log to go on.
     pub(crate) fn check_room(&self) -> io::Result<()> {
-        disk::create_dir(&self.0, 0o700)?;
-        let probe = self.0.join("room");
+        disk::create_dir(&self.path, 0o700)?;
+        let probe = self.path.join("room");
         disk::save(&probe, &vec![0; ROOM])?;
         disk().remove_file(&probe)
     }
 
     /// Returns the directory of a seat.
     pub(crate) fn of(&self, seat: Seat) -> PathBuf {
-        self.0.join(format!("{seat:016x}"))
+        self.path.join(format!("{seat:016x}"))
     }
 
     /// Creates the directory of a new seat.
     pub(crate) fn create(&self, seat: Seat) -> io::Result<PathBuf> {
         let dir = self.of(seat);
         disk::create_dir(&dir, 0o700)?;
-        disk::save(&self.0.join("identity.tmp"), &[])?;
+        disk::save(&self.path.join("identity.tmp"), &[])?;
         Ok(dir)
     }
 
@@ -103,14 +113,14 @@ mod tests {
     #[test]
     fn a_lost_identity_is_a_fault_and_a_crash_before_the_first_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = Directory(dir.path().join("strict"));
+        let directory = Directory::new(dir.path().join("strict"), ());
         assert_eq!(directory.identity().unwrap(), None);
         fs::write(directory.create(1).unwrap().join("log"), "").unwrap();
         assert_eq!(directory.identity().unwrap(), None);
         let charter = Charter { id: 1, recoveries: 0, founders: [].into() };
         directory.bind(1, &charter).unwrap();
         assert_eq!(directory.identity().unwrap(), Some((1, charter)));
-        fs::remove_file(directory.0.join("identity")).unwrap();
+        fs::remove_file(directory.path.join("identity")).unwrap();
         directory.identity().unwrap_err();
     }
 }

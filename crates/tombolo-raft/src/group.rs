@@ -94,7 +94,7 @@ impl Group {
     pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
         let look = |file: PathBuf, magic| versions::obstacle(&file, magic).map(|why| (file, why));
         look(dir.join("identity"), versions::IDENTITY).or_else(|| {
-            let directory = Directory(dir.to_owned());
+            let directory = Directory::new(dir.to_owned(), ());
             let seat = directory.of(directory.identity().ok()??.0);
             look(seat.join("log"), versions::LOG)
                 .or_else(|| look(seat.join("snapshot"), versions::SNAPSHOT))

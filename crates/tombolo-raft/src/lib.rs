@@ -24,5 +24,6 @@ mod types;
 mod versions;
 mod voters;
 
+pub use directory::Directory;
 pub use group::{Deposed, Group, Leader};
 pub use host::{Capture, Host, Stage, Surroundings};

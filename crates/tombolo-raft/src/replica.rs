@@ -76,7 +76,7 @@ impl Replica {
     ) -> io::Result<Replica> {
         let host = Arc::clone(&network.host);
         let (log, machine) = blocking(move || {
-            let dir = directory.map(|directory| directory.open(seat)).transpose()?;
+            let dir = directory.as_ref().map(|directory| directory.open(seat)).transpose()?;
             let log = dir.as_deref().map_or_else(|| Ok(Log::in_memory()), Log::open)?;
             Ok((log, Machine::open(&host, dir)?))
         })

@@ -56,7 +56,11 @@ impl Join {
         }
     }
 
-    /// Milliseconds since the process began.
+    pub(super) fn begin_search(&mut self, now: Millis) {
+        self.born = now;
+    }
+
+    /// Milliseconds since the process began to look for its peers.
     pub(super) fn age(&self, now: Millis) -> u64 {
         now.since(self.born)
     }

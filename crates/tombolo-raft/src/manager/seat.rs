@@ -74,7 +74,7 @@ impl Manager {
         self.stop_replica().await;
         match self.directory.take() {
             Some(directory) => {
-                let alarm = status::fault(&directory.0, &error.to_string());
+                let alarm = status::fault(&directory.path, &error.to_string());
                 tracing::error!("{alarm}");
                 // Each try costs a copy of the tables, so a fault that keeps coming back waits.
                 let relapse = self.mended.filter(|(at, _)| at.elapsed() < LONGEST_PAUSE);

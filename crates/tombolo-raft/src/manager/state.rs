@@ -11,7 +11,6 @@ use crate::voters;
 use openraft::Instant as _;
 use openraft::{ServerState, TokioInstant};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -62,10 +61,10 @@ pub(super) struct Fault {
 }
 
 impl Manager {
-    pub(super) fn new(group: Arc<Group>, dir: Option<PathBuf>) -> Manager {
+    pub(super) fn new(group: Arc<Group>, dir: Option<Directory>) -> Manager {
         Manager {
             standing: Standing { seat: random(), can_vote: dir.is_some(), ..Standing::default() },
-            directory: dir.map(|dir| Arc::new(Directory(dir))),
+            directory: dir.map(Arc::new),
             group,
             fault: None,
             unborn: None,

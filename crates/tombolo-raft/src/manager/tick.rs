@@ -1,6 +1,7 @@
 //! The manager's loop, and the work of a tick.
 
 use super::state::{Manager, PATIENCE, TICK};
+use crate::directory::Directory;
 use crate::group::Group;
 use crate::host::Stage;
 use crate::replica::Replica;
@@ -9,16 +10,14 @@ use crate::status;
 use crate::types::Metrics;
 use openraft::storage::RaftLogStorage;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_platform::random;
 
 impl Group {
-    /// Runs this node's part until `stop`, and then closes the files. `dir`
-    /// is a directory for the group alone, which is created once there is one.
-    pub async fn run(self: Arc<Self>, dir: Option<PathBuf>, stop: impl Future<Output = ()>) {
+    /// Runs this node's part until `stop`, and then closes the files.
+    pub async fn run(self: Arc<Self>, dir: Option<Directory>, stop: impl Future<Output = ()>) {
         let mut manager = Manager::new(Arc::clone(&self), dir);
         let resumed = manager.resume().await;
         manager.survive(resumed).await;

@@ -4,14 +4,16 @@ use std::io::BufRead;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tombolo::Node;
+use tempfile::TempDir;
+use tombolo::{Node, StartError, StopReason};
+use tombolo_platform::task;
 use tombolo_server::resp::Settings;
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{Client, Server, until, web};
+use crate::support::{Client, Server, any_port, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -335,4 +337,39 @@ fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_t
         insist(&mut client, "select 7");
         assert_eq!(insist(&mut client, "get lock"), "ada");
     }
+}
+
+/// Returns a data directory with a log, which cannot be read during the next 10 s.
+fn slow_log() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = Node::builder().name("n1").data_dir(dir.path());
+    Server::built(builder, Settings::default(), false).connect().ask(LOCKS, "+OK|");
+    let set_disk = |health| *Process::running().unwrap().machine.disk.health.lock() = health;
+    set_disk(Health::Hanging);
+    task::spawn_blocking(move || {
+        task::sleep(Duration::from_secs(10));
+        set_disk(Health::Sound);
+    });
+    dir
+}
+
+#[apply(simulated)]
+fn a_dropped_start_keeps_others_from_the_log_that_it_still_reads() {
+    let dir = slow_log();
+    let start = || Node::builder().name("n1").listen(any_port()).data_dir(dir.path()).start();
+    task::block_on(async {
+        assert!(tokio::time::timeout(Duration::from_secs(1), start()).await.is_err());
+        assert!(start().await.is_err_and(|error| error.to_string().contains("another node")));
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        start().await.unwrap();
+    });
+}
+
+#[apply(simulated)]
+fn a_start_that_reads_for_long_still_learns_that_its_name_is_taken() {
+    let first = Server::built(Node::builder().name("n1"), Settings::default(), false);
+    let dir = slow_log();
+    let twin = Node::builder().name("n1").listen(any_port()).data_dir(dir.path());
+    let started = task::block_on(twin.join([first.node.status().address]).start());
+    assert!(matches!(started, Err(StartError::Stopped(StopReason::NameTaken(_)))));
 }

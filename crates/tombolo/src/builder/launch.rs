@@ -49,7 +49,8 @@ impl NodeBuilder {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call stops the node, and frees its port and its directory.
+    /// A dropped call stops the node, and frees its port. Its directory is free once no file is
+    /// being read any more.
     pub async fn start(self) -> Result<Node, StartError> {
         timer::start().map_err(StartError::Thread)?;
         let (runtime, thread) = if self.on_current_runtime {
@@ -122,10 +123,11 @@ impl NodeBuilder {
             blocking(runtime, move || loader.load(&into, found)).await??;
             engine.spawn_vital(Arc::clone(keeper).run(Arc::clone(&engine)));
         }
-        let strict = strict::start(&engine, dir.clone(), logged_names);
+        let strict = strict::start(&engine, dir.clone().zip(snapshots.clone()), logged_names);
         let handle = Handle::new(Arc::clone(&engine), Arc::clone(&strict), thread);
         // Before any link: a peer that hears of no strict table may give its number to another.
         strict.loaded().await;
+        engine.driver().lock().begin_search(steady());
         engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), strict));
         let pulse =
             Pulse::start(Arc::clone(engine.mesh()), self.detector).map_err(StartError::Thread)?;

@@ -27,7 +27,11 @@ pub(crate) fn check(dir: &std::path::Path) -> Result<(), StartError> {
     Ok(())
 }
 
-pub(crate) fn start(engine: &Arc<Engine>, _: Option<PathBuf>, _: BTreeSet<String>) -> Arc<Strict> {
+pub(crate) fn start(
+    engine: &Arc<Engine>,
+    _: Option<(PathBuf, impl Sized)>,
+    _: BTreeSet<String>,
+) -> Arc<Strict> {
     engine.links().set_strict(Box::new(Strict));
     Arc::new(Strict)
 }

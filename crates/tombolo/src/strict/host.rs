@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{MemberState, RequestId, TableId};
-use tombolo_raft::{Capture, Group, Host, Stage, Surroundings};
+use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
 
 /// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
 const LOST: u64 = 1 << 32;
@@ -31,11 +31,11 @@ pub(crate) fn check(dir: &Path) -> Result<(), StartError> {
     Group::unreadable_file(&dir.join(FOLDER)).map_or(Ok(()), unreadable)
 }
 
-/// Starts the strict tables of a node. `dir` is its data directory, and `names` are those of the
-/// strict tables that have a snapshot there.
+/// Starts the strict tables of a node. `dir` is its data directory with the lock on it, and `names`
+/// are those of the strict tables that have a snapshot there.
 pub(crate) fn start(
     engine: &Arc<Engine>,
-    dir: Option<PathBuf>,
+    dir: Option<(PathBuf, impl Send + Sync + 'static)>,
     names: BTreeSet<String>,
 ) -> Arc<Strict> {
     let has_zone = engine.admission().local().profile.zone.is_some();
@@ -69,7 +69,8 @@ pub(crate) fn start(
     engine.runtime().spawn(async move {
         let _ends = running.ended.clone().drop_guard();
         let stop = running.engine.life().ended();
-        Arc::clone(&running.group).run(dir.map(|dir| dir.join(FOLDER)), stop).await;
+        let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), lock));
+        Arc::clone(&running.group).run(dir, stop).await;
     });
     let watched = Arc::clone(&strict);
     engine.spawn(async move {

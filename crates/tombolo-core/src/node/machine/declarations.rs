@@ -124,6 +124,12 @@ impl<T: Tables> Node<T> {
         self.cx.effects.take()
     }
 
+    /// Notes that all files are read, before the first event. The time in which the node looks for
+    /// its peers begins now.
+    pub fn begin_search(&mut self, now: Millis) {
+        self.cx.join.begin_search(now);
+    }
+
     fn learn_members(&mut self, now: Millis, members: &[Member]) {
         let Node { cx, replication, membership, .. } = self;
         membership.learn(cx, replication, now, Incarnation::NOBODY, members);
