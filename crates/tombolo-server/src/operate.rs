@@ -157,8 +157,14 @@ pub(crate) fn check_not_strict(node: &Node, number: u8) -> Result<(), OperationE
     node.admin().doubt_about(number).map(OperationError::not_yet).map_or(Ok(()), Err)
 }
 
-/// Looks up one table, or returns all if no name is given.
+/// Looks up one table, or returns all of the cluster if no name is given.
 pub(crate) fn tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, OperationError> {
+    node.may_lack(name)
+        .map_or_else(|| local_tables(node, name), |why| Err(OperationError::not_yet(why)))
+}
+
+/// Looks up one table, or returns all that this node has if no name is given.
+fn local_tables(node: &Node, name: Option<&str>) -> Result<Vec<RawTable>, OperationError> {
     name.map_or_else(|| Ok(node.raw_tables()), |name| Ok(vec![table(node, name)?]))
 }
 
@@ -170,7 +176,7 @@ pub(crate) fn tables_in_conflict(
     name: Option<&str>,
     is_unrestricted: bool,
 ) -> Result<Vec<RawTable>, OperationError> {
-    let mut tables = tables(node, name)?;
+    let mut tables = local_tables(node, name)?;
     tables.retain(|table| is_unrestricted || !table.name().starts_with(OWN_TABLES));
     Ok(tables)
 }

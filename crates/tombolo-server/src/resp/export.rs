@@ -62,7 +62,7 @@ pub(crate) async fn begin(
     let (numbered, left_out) = if only_functions {
         Default::default()
     } else {
-        shared.look_up(None).await?;
+        shared.databases_known().await?;
         choose(shared)
     };
     let (numbers, mut tables): (Vec<u8>, Vec<RawTable>) = numbered.into_iter().unzip();

@@ -14,7 +14,7 @@ use tombolo_redis::spec::Done;
 
 use crate::lock::lock;
 use crate::resp::failure;
-use crate::resp::own_tables::{own_table, room};
+use crate::resp::own_tables::{check_filled, own_table, room};
 
 /// Table of the libraries, by their names.
 pub(crate) const LIBRARIES: &str = "tombolo:functions";
@@ -143,12 +143,9 @@ impl Libraries {
         known
     }
 
-    /// Fails while this node may lack libraries of its cluster. Other tables can be served before.
+    /// Fails while this node may lack libraries of its cluster.
     pub(crate) fn check_filled(&self) -> Done {
-        let table = self.node.raw_table(LIBRARIES);
-        let is_filled = table.map_or_else(|| self.node.has_joined(), |table| table.is_writable());
-        // The first library creates the table. A ready node refuses no client while it opens.
-        if is_filled || self.node.missing().is_empty() { Ok(()) } else { Err(Failure::Loading) }
+        check_filled(&self.node, LIBRARIES)
     }
 
     /// Returns all libraries, sorted by name. Fails as [`Libraries::check_filled`].

@@ -242,6 +242,23 @@ impl Shared {
         })
     }
 
+    /// Waits until this node knows the table of each database. That takes a majority if one of them
+    /// is strict, because the log may bring further ones.
+    pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
+        self.look_up(None).await?;
+        self.numbers_known().await?;
+        let databases = self.databases();
+        let has_fixed = !self.settings.strict_databases.is_empty();
+        let counts = |table: &RawTable| {
+            table.is_strict() && (has_fixed || databases.iter().any(|name| name == table.name()))
+        };
+        let Some(strict) = self.node.raw_tables().into_iter().find(counts) else { return Ok(()) };
+        strict.barrier(self.settings.ack_timeout).await.map_err(|error| {
+            let name = strict.name();
+            Failure::Other(format!("TRYAGAIN the strict table {name:?} cannot be read: {error}"))
+        })
+    }
+
     /// Waits until this node has joined its cluster.
     pub(super) async fn joined(&self) {
         while !self.node.has_joined() {

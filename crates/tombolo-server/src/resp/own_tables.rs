@@ -15,6 +15,13 @@ pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failu
     declare(node, name, Declaration::default(), PATIENCE).await.map_err(failure::of_create)
 }
 
+/// Fails while this node may lack records of one of these tables. Others can be served before.
+pub(crate) fn check_filled(node: &Node, name: &str) -> Result<(), Failure> {
+    let is_filled = node.raw_table(name).map_or_else(|| node.has_joined(), |it| it.is_writable());
+    // The first record creates the table. A ready node refuses no client while it opens.
+    if is_filled || node.missing().is_empty() { Ok(()) } else { Err(Failure::Loading) }
+}
+
 /// Puts a change of one of these tables on this node's disk, before a client is told of it.
 pub(crate) async fn save(node: &Node, name: &str) -> Result<(), Failure> {
     let saved = tokio::time::timeout(PATIENCE, node.admin().save(name)).await;

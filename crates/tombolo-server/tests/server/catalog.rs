@@ -53,7 +53,7 @@ fn a_node_that_was_stopped_serves_no_other_table_under_a_new_number() {
     fleet.database("n1", 7).ask("set lock ada nx", "+OK|");
     ["n1", "n2"].iter().for_each(|name| fleet[name].node.admin().cut("n3").unwrap());
     fleet.start("n3");
-    tombolo_platform::task::sleep(Duration::from_secs(60));
+    task::sleep(Duration::from_secs(60));
     fleet["n3"].connect().refused("select 7", &[]);
     fleet.heal();
     assert_eq!(fleet.database("n3", 7).call("set lock bob nx"), Value::Null);
@@ -77,6 +77,24 @@ fn a_flushall_that_a_minority_refuses_empties_no_database() {
     fleet.isolate("n3");
     fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
     assert_eq!(client.call("get cart"), "full");
+}
+
+#[apply(simulated)]
+fn a_flushall_that_waits_for_a_heal_empties_a_database_that_the_majority_has_made() {
+    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let fleet = Fleet::with("n1 n2 n3", settings);
+    fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
+    fleet.until_voters("n3", "n1 n2 n3");
+    let away = if fleet.group("n1").leader.unwrap() == "n3" { "n2" } else { "n3" };
+    fleet.isolate(away);
+    let mut worker = fleet.database("n1", 7);
+    worker.ask("set job 1", "+OK|");
+    let mut operator = fleet[away].connect();
+    operator.send("flushall\r\n");
+    task::sleep(Duration::from_millis(50));
+    fleet.heal();
+    assert_eq!(operator.reply(), "OK");
+    assert_eq!(worker.call("get job"), Value::Null);
 }
 
 #[apply(simulated)]
@@ -113,6 +131,26 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
 }
 
 #[apply(simulated)]
+fn a_strict_number_reaches_a_node_whose_only_peer_hears_of_it_later() {
+    let mut fleet = locked();
+    fleet["n1"].connect().ask("tombolo create db7", "+OK|");
+    fleet["n1"].connect().ask("select 2", "+OK|");
+    fleet.stop("n2 n3");
+    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
+    fleet.wipe("n2");
+    fleet.wipe("n3");
+    ["n2", "n3"].iter().for_each(|name| fleet["n1"].node.admin().cut(name).unwrap());
+    fleet.start("n2 n3");
+    until("n2 meets n3", || fleet["n3"].node.status().links.len() == 1);
+    fleet["n1"].node.admin().heal();
+    fleet["n1"].node.admin().cut("n3").unwrap();
+    until("n3 has db7", || has_table(&fleet, "n3", "db7"));
+    for line in ["select 7", "flushall"] {
+        fleet.database("n3", 2).refused(line, &["TRYAGAIN"]);
+    }
+}
+
+#[apply(simulated)]
 fn a_node_that_awaits_a_strict_table_neither_denies_it_nor_leaves_it_out() {
     let mut fleet = locked();
     fleet["n1"].connect().ask("set cart full", "+OK|");
@@ -122,12 +160,12 @@ fn a_node_that_awaits_a_strict_table_neither_denies_it_nor_leaves_it_out() {
     fleet.start("n3");
     until("n3 is ready", || fleet["n3"].node.status().ready);
     assert!(!has_table(&fleet, "n3", "locks"));
-    for line in ["select locks", "tombolo drop locks", "flushall", "sync"] {
+    for line in ["select locks", "tombolo drop locks", "tombolo converged", "flushall", "sync"] {
         let mut client = fleet["n3"].connect();
         client.ask("replconf capa eof rdb-only 1", "+OK|");
         client.refused(line, &["TRYAGAIN"]);
     }
-    for path in ["backup", "backup?table=locks", "records?table=locks"] {
+    for path in ["backup", "backup?table=locks", "records?table=locks", "converged"] {
         assert_eq!(web::get(fleet["n3"].http, &format!("/api/v1/{path}")).0, 503, "{path}");
     }
     let mut client = fleet["n3"].connect();
@@ -273,7 +311,7 @@ fn a_strict_table_does_not_end_the_wait_of_the_others_for_the_expected_nodes() {
         assert_eq!(insist(&mut fleet["n3"].connect(), "del session"), 1);
         fleet.stop("n3");
         fleet.start("n1 n2");
-        tombolo_platform::task::sleep(Duration::from_secs(10));
+        task::sleep(Duration::from_secs(10));
         let mut client = fleet["n1"].connect();
         client.refused("get session", &["LOADING"]);
         if has_table {
@@ -306,6 +344,8 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
         for line in ["function list", "function dump", "function delete late", "fcall_ro two 0"] {
             client.refused(line, &["LOADING"]);
         }
+        client.refused("function stats", &["LOADING"]);
+        client.refused("script flush", &["LOADING"]);
     }
     let mut client = fleet["n1"].connect();
     client.ask("select 7", "+OK|");

@@ -128,7 +128,9 @@ impl Strict {
         if stage == Stage::Current || stage == Stage::Loaded && is_first {
             self.show(&mut node);
             // Links that were made before the first catalog lack its names.
-            self.engine.mesh().links().iter().filter(|_| is_first).for_each(|it| self.greet(it));
+            if is_first {
+                self.greet_all();
+            }
         }
         if stage == Stage::Current {
             // The cluster time of a process jumps when it first compares its clock.
@@ -152,12 +154,23 @@ impl Strict {
     pub(super) fn hear_names(&self, names: impl IntoIterator<Item = String>, numbers: Vec<u8>) {
         let mut node = self.engine.driver().lock();
         if !self.is_current() {
+            let mut is_news = false;
             self.shown.send_modify(|shown| {
+                is_news = shown.told.is_none()
+                    || numbers.iter().any(|number| !shown.told_numbers.contains(number));
                 shown.told.get_or_insert_default().extend(names);
                 shown.told_numbers.extend(numbers);
             });
+            if is_news {
+                // A peer may have no link with the node that has told this.
+                self.greet_all();
+            }
             self.keep_names_free(&mut node);
         }
+    }
+
+    fn greet_all(&self) {
+        self.engine.mesh().links().iter().for_each(|link| self.greet(link));
     }
 
     fn keep_names_free(&self, node: &mut Node<Host>) {

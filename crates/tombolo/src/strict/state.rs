@@ -67,7 +67,7 @@ pub(super) enum Message {
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
     /// The sender knows of a group, whose tables have at least these names and numbers. It is sent
-    /// on each new link, and again when the sender gets its first catalog.
+    /// on each new link, and again when the sender gets its first catalog or hears of a number.
     Names { names: Vec<String>, numbers: Vec<u8> },
     /// The time of a node, for its leader.
     Time(Told),
@@ -129,11 +129,14 @@ pub(super) struct Shown {
 }
 
 impl Shown {
-    /// Returns true if the catalog lacks a name that was told: `only` that one, or any.
+    /// Returns true if the catalog lacks a table that was told: `only` that one, or any.
     pub(super) fn awaits(&self, only: Option<&str>) -> bool {
         let is_shown = |name| self.catalog.as_ref().is_some_and(|it| it.named(name).is_some());
+        let is_given = |number| self.catalog.iter().any(|it| it.facts.numbers.contains_key(number));
         let mut told = self.told.iter().flatten().map(String::as_str);
         told.any(|name| only.is_none_or(|only| only == name) && !is_shown(name))
+            // A peer that has only heard of a table passes on its number, but not its name.
+            || only.is_none() && !self.told_numbers.iter().all(is_given)
     }
 }
 

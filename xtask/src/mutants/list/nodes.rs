@@ -373,7 +373,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         name: "a link from before the catalog gets no names of strict tables",
         first: 600,
         file: "tombolo/src/strict/applying.rs",
-        right: "self.greet(it)",
+        right: "self.greet(link)",
         wrong: "()",
     },
     Planted {

@@ -21,8 +21,7 @@ pub(super) const ROWS: &[Row] = &[
 /// tables stay, because they may belong to programs that do not use the Redis protocol.
 async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     check_flush_mode(args)?;
-    session.shared.look_up(None).await?;
-    session.shared.numbers_known().await?;
+    session.shared.databases_known().await?;
     let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
     let others = others.filter_map(|name| session.shared.node.raw_table(&name));
     let mut tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();

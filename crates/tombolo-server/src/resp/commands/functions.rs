@@ -239,6 +239,7 @@ fn dump(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
 }
 
 fn stats(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
+    session.shared.libraries.check_filled()?;
     let (libraries, functions) = session.shared.libraries.counts();
     reply.map(2);
     // Report no running script, because functions may run on another node, the leader.

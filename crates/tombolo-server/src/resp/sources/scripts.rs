@@ -15,7 +15,7 @@ use tombolo_redis::spec::Done;
 
 use crate::resp::failure;
 use crate::resp::kill::Kill;
-use crate::resp::own_tables::{own_table, room};
+use crate::resp::own_tables::{check_filled, own_table, room};
 use crate::resp::session::Session;
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
@@ -57,6 +57,7 @@ impl Scripts<'_> {
 
     /// Forgets all scripts, on all nodes. Returns the write, if there were any.
     pub(crate) fn flush(&self) -> Result<Option<(RawTable, Receipt)>, Failure> {
+        check_filled(self.0, SCRIPTS)?;
         let Some(table) = self.0.raw_table(SCRIPTS) else { return Ok(None) };
         let mut names = Vec::new();
         table.for_each(|sha1, _| names.push(sha1.to_vec()));
