@@ -45,6 +45,8 @@ pub struct Cluster {
     rush_begins: Notify,
     /// Notified just before a fault ends.
     pub mending: Notify,
+    /// True once a client has tried to change a user.
+    pub has_users: Cell<bool>,
     /// True once the clients are to stop.
     pub is_over: Cell<bool>,
 }
@@ -106,6 +108,7 @@ impl Cluster {
             rush_ends: Cell::default(),
             rush_begins: Notify::new(),
             mending: Notify::new(),
+            has_users: Cell::new(false),
             is_over: Cell::new(false),
         }))
     }

@@ -22,6 +22,10 @@ const RETRIED_WITHIN: Duration = Duration::from_secs(75);
 /// Time after the last fault within which the cluster must be whole.
 const WHOLE_WITHIN: Duration = Duration::from_secs(100);
 
+/// Time after its start within which a node without `expect` stops waiting for silent peers. That
+/// is the 30 s of `begin-after`, and the time to fill the tables.
+const BEGUN_WITHIN: Duration = Duration::from_secs(40);
+
 /// Time for which nothing changes before a cluster with faults is judged.
 const STILL: Duration = Duration::from_secs(25);
 
@@ -169,6 +173,7 @@ impl Director {
         let cluster = self.cluster;
         tell(format_args!("nothing changes for {} s", STILL.as_secs()));
         sleep(STILL).await;
+        let asked = now();
         let running: Vec<_> = cluster.members().into_iter().filter(|node| node.runs()).collect();
         let probe = |node| async move {
             let first = client::master(cluster, node).await;
@@ -191,7 +196,9 @@ impl Director {
         }
         // At the level before, a strict table waits for its cluster like all others.
         let waiting = probed.iter().filter(|(node, served, _)| {
-            self.is_old && self.is_starting(node, served) || distrusts_its_disk(node, served)
+            (self.is_old || self.awaits_users(node, served, asked))
+                && self.is_starting(node, served)
+                || distrusts_its_disk(node, served)
         });
         let waits = |node: &Node| waiting.clone().any(|(it, ..)| it.name() == node.name());
         if probed.iter().any(|(_, served, _)| served.is_ok()) {
@@ -245,6 +252,14 @@ impl Director {
     fn is_starting(&self, node: &Node, served: &Outcome<()>) -> bool {
         let says_so = |text: &str| text.starts_with("LOADING") || text.contains("has started");
         node.started.get() > self.was_whole && served.as_ref().is_err_and(|it| says_so(it.text()))
+    }
+
+    /// Returns true if a node may refuse because it could lack a change of the users
+    /// (`docs/security.md`).
+    fn awaits_users(&self, node: &Node, served: &Outcome<()>, asked: Duration) -> bool {
+        self.cluster.has_users.get()
+            && (self.cluster.plan.expects || asked < node.started.get() + BEGUN_WITHIN)
+            && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
     /// Checks what a node says after its faults have lasted.

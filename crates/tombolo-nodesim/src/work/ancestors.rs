@@ -158,6 +158,7 @@ impl Run {
     /// Tries a lease as another user, who has all rights.
     async fn intrude(&self, id: &str, write: &str) -> Outcome<()> {
         let mut stranger = self.client(false).await?;
+        self.cluster.has_users.set(true);
         stranger.ask("ACL SETUSER stranger on >secret ~* +@all").await?;
         stranger.ask("AUTH stranger secret").await?;
         let with = format!("WITH {id} {}", write.replace('?', "stranger"));
