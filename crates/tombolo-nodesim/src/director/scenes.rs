@@ -130,12 +130,14 @@ impl Director {
     }
 
     /// Stops all nodes, and starts those without a disk and a single voter, whose disk is slow.
-    /// The voter must know of its strict table from its first reply on.
+    /// The voter must know of its strict table from its first reply on, and no other may deny it.
     pub(super) async fn restart_one_voter(&mut self) {
         self.calm_down().await;
         let (mut others, mut first): (Vec<_>, Vec<_>) =
             self.cluster.members().into_iter().partition(|node| node.has_disk);
         let voter = others.remove(0);
+        // Without `expect` it may begin a cluster of its own.
+        let learner = first.first().copied().filter(|_| self.cluster.plan.expects);
         first.push(voter);
         self.strike(Action::StopAll, voter).await;
         self.faults = vec![Fault::Down(others)];
@@ -154,6 +156,12 @@ impl Director {
         let slow = self.faults.pop().expect("the disk was sound");
         self.mend(slow).await;
         self.hold_still().await;
+        if let Some(learner) = learner
+            && let Err(miss) = self.client_of(learner, name).await
+            && miss.text().contains("there is no table")
+        {
+            fail(Promise::TablesStay, format!("{} answers {miss:?}", learner.name()));
+        }
     }
 
     /// Lets all clocks jump and come back, perhaps while no node runs. A lease from the meantime
