@@ -212,7 +212,9 @@ fn build(copy: &Path, arguments: &[&str]) -> Result<PathBuf> {
     }
     let said = String::from_utf8(built.stdout)?;
     let path = |line: &str| Some(line.split_once(r#""executable":""#)?.1.split_once('"')?.0.into());
-    said.lines().rev().find_map(path).context("cargo names no program")
+    // Cargo builds the binaries of a package with its tests, and names them in any order.
+    let is_asked = |line: &&str| line.contains(r#""kind":["bin"]"#) == (arguments[0] == "build");
+    said.lines().filter(is_asked).find_map(path).context("cargo names no program")
 }
 
 /// Runs the programs of tests in their folders, up to the first test that fails.
