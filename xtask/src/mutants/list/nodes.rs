@@ -5,14 +5,14 @@ use super::Planted;
 pub(in super::super) const PLANTED: &[Planted] = &[
     Planted {
         name: "an uncertain write is repeated or refused",
-        first: 224,
+        first: 566,
         file: "tombolo/src/strict/asking.rs",
         right: "call.is_some()",
         wrong: "false",
     },
     Planted {
         name: "a follower reads before it has caught up with its barrier",
-        first: 364,
+        first: 548,
         file: "tombolo/src/strict/host.rs",
         right: "self.answer(number, reply, index)",
         wrong: "self.answer(number, reply, 0)",
@@ -26,14 +26,14 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "the upkeep is notified by its effects",
-        first: 115,
+        first: 22,
         file: "tombolo-server/src/resp/notify/mod.rs",
         right: "table.announce_upkeep(true)",
         wrong: "table.announce_upkeep(false)",
     },
     Planted {
         name: "every waiter is the first of its line",
-        first: 183,
+        first: 315,
         file: "tombolo-redis/src/execute/waiters.rs",
         right: "own <= *first",
         wrong: "own <= *first || own > *first",
@@ -82,14 +82,14 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "the directory is not flushed after the log's head is renamed",
-        first: 722,
+        first: 166,
         file: "tombolo-raft/src/log/files.rs",
         right: "self.dir.sync()",
         wrong: "Ok::<(), io::Error>(())",
     },
     Planted {
         name: "a torn end of the log counts as damage",
-        first: 183,
+        first: 939,
         file: "tombolo-raft/src/log/files.rs",
         right: "at < segment.used",
         wrong: "at < segment.used || bytes[at as usize..].iter().any(|byte| *byte != 0)",
@@ -103,7 +103,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that lost its disk keeps its seat",
-        first: 905,
+        first: 800,
         file: "tombolo-raft/src/manager/state.rs",
         right: "Standing { seat: random(), can_vote: dir.is_some(), ..Standing::default() }",
         wrong: "Standing { seat: xxhash_rust::xxh3::xxh3_64(group.name.as_bytes()), \
@@ -139,21 +139,21 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a transaction that only reads passes no barrier",
-        first: 304,
+        first: 89,
         file: "tombolo-server/src/resp/data/calls.rs",
         right: "session.pass_barrier(table).await",
         wrong: "Ok::<(), Failure>(())",
     },
     Planted {
         name: "the leader is not told the watched keys",
-        first: 321,
+        first: 89,
         file: "tombolo-server/src/resp/dispatch/exec.rs",
         right: "watches.of(table)",
         wrong: "Vec::new()",
     },
     Planted {
         name: "an uncertain pipeline is sent again, command by command",
-        first: 409,
+        first: 577,
         file: "tombolo-server/src/resp/dispatch/pipeline.rs",
         right: "error.is_undone()",
         wrong: "true",
@@ -188,7 +188,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new leader executes a request that is in doubt",
-        first: 566,
+        first: 120,
         file: "tombolo/src/engine/leases.rs",
         right: "Job { id: request.id, term: TERM, call, ticket: Ticket { asker, request } }",
         wrong: "Job { id: request.id, term: TERM, call, \
@@ -203,7 +203,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "an alteration does not reach the running table",
-        first: 526,
+        first: 233,
         file: "tombolo/src/engine/effects.rs",
         right: "table.adopt(&declaration, epochs)",
         wrong: "()",
@@ -217,7 +217,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a table is saved only when its node stops",
-        first: 215,
+        first: 547,
         file: "tombolo/src/snapshot/mod.rs",
         right: "machine.is_whole() || must",
         wrong: "machine.is_whole() && must",
@@ -273,21 +273,21 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new link begins no new reign",
-        first: 243,
+        first: 567,
         file: "tombolo-raft/src/manager/publishing.rs",
         right: "Some([metrics.current_term ^ metrics.id, self.linked.1])",
         wrong: "Some([metrics.current_term ^ metrics.id, 0])",
     },
     Planted {
         name: "a change of the log counts as flushed once it is queued",
-        first: 787,
+        first: 834,
         file: "tombolo-raft/src/log/mod.rs",
         right: "state.waiting.push(flushed)",
         wrong: "flushed.io_completed(Ok(())); state.waiting.push(IOFlushed::noop())",
     },
     Planted {
         name: "an offset is used although the clocks have come back",
-        first: 132,
+        first: 443,
         file: "tombolo/src/strict/timeline.rs",
         right: "offset.abs() > 2 * self.tolerance",
         wrong: "false",
@@ -315,21 +315,21 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that wakes answers before it has caught up",
-        first: 770,
+        first: 494,
         file: "tombolo/src/engine/waking.rs",
         right: "catch_up(&engine, woken).await",
         wrong: "0",
     },
     Planted {
         name: "a node that wakes runs the commands of clients that have left",
-        first: 526,
+        first: 55,
         file: "tombolo/src/mesh/pauses.rs",
         right: "self.is_behind(now) || found.0 < self.old_before.load(Acquire)",
         wrong: "false",
     },
     Planted {
         name: "a forgotten member is not saved",
-        first: 327,
+        first: 522,
         file: "tombolo/src/engine/notice.rs",
         right: "self.tables.save_soon(table.name())",
         wrong: "()",
@@ -343,7 +343,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "RESOLVE IF replaces siblings that its client has not seen",
-        first: 10,
+        first: 233,
         file: "tombolo/src/table/conflict.rs",
         right: "held == seen.iter().map(|dot| (*dot).to_owned()).collect()",
         wrong: "held.len() + seen.len() > 0",
@@ -357,7 +357,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a record is shown after the term of its lease",
-        first: 10,
+        first: 800,
         file: "tombolo-data/src/leases.rs",
         right: "lease.until.max(self.start.now.plus(lease.span))",
         wrong: "lease.until.plus(60_000)",
@@ -371,7 +371,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a link from before the catalog gets no names of strict tables",
-        first: 600,
+        first: 287,
         file: "tombolo/src/strict/applying.rs",
         right: "self.greet(link)",
         wrong: "()",
@@ -385,7 +385,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "the lag of a site is always 0",
-        first: 13,
+        first: 29,
         file: "tombolo/src/report/sites.rs",
         right: "least.unwrap_or(0)",
         wrong: "0",
@@ -406,7 +406,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that wakes does not wait for the peers that it has lost",
-        first: 770,
+        first: 494,
         file: "tombolo/src/engine/waking.rs",
         right: "may_return && !engine.driver.lock().members().has_ended(peer)",
         wrong: "false",
@@ -434,14 +434,14 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that has just started says that a table does not exist",
-        first: 172,
+        first: 222,
         file: "tombolo/src/node/health.rs",
         right: "only.is_some_and(|name| self.raw_table(name).is_some())",
         wrong: "true",
     },
     Planted {
         name: "no suspicion ends with a verdict",
-        first: 82,
+        first: 321,
         file: "tombolo/src/swim/mod.rs",
         right: "it.id() == member_id && it.incarnation() != *incarnation",
         wrong: "it.id() == member_id",
