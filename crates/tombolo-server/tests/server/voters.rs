@@ -276,3 +276,18 @@ fn a_removed_leader_stays_until_the_other_voter_knows_that_it_is_alone() {
     assert!(matches!(block_on(fleet[leader].node.stopped()), StopReason::Removed));
     assert_eq!(next_id(&fleet, follower), 2);
 }
+
+#[apply(simulated)]
+fn a_leader_that_is_stopped_waits_until_its_change_of_the_voters_is_committed() {
+    let (fleet, [leader, follower]) = pair();
+    let mut operator = fleet[follower].connect();
+    operator.send(format!("tombolo remove {leader}\r\n"));
+    miss_change(&fleet, [leader, follower]);
+    let node = &fleet[leader].node;
+    let heal = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        node.admin().heal();
+    };
+    block_on(async { tokio::join!(node.leave(), heal) });
+    assert_eq!(next_id(&fleet, follower), 2);
+}

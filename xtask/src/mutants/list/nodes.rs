@@ -446,11 +446,4 @@ pub(in super::super) const PLANTED: &[Planted] = &[
         right: "it.id() == member_id && it.incarnation() != *incarnation",
         wrong: "it.id() == member_id",
     },
-    Planted {
-        name: "voters stop before the change of the voters is committed",
-        first: 443,
-        file: "tombolo-raft/src/manager/seating.rs",
-        right: "metrics.committed_membership_config.log_id() != members.log_id()",
-        wrong: "false",
-    },
 ];
