@@ -268,8 +268,8 @@ fn all_frozen_backups_are_restored() {
         succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
     };
     assert!(!folders.is_empty());
-    let released = root().join(format!("release-{BEFORE_THE_HIGHEST}"));
-    for folder in folders.values().chain(of_levels.values()).chain([&released]) {
+    let released = ["release-0.2.0", "release-0.3.0"].map(|name| root().join(name));
+    for folder in folders.values().chain(of_levels.values()).chain(&released) {
         let file = folder.join("tables.backup");
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
