@@ -46,6 +46,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (158_338_516_458_646, "a value goes with its owner before it meets an older one"),
         (43_147_352_412, "an increment takes over an expiry that its transaction then changes"),
         (43_147_367_944, "the member of a later epoch wins, and has expired"),
+        (203_696_996_850_832, "one member turns a collection into a tree, beyond the limit"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;

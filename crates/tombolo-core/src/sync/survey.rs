@@ -19,6 +19,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Bytes that a record takes at most beside its key and value, with its share of its collection.
 const MOST_OVERHEAD: u64 = 512;
 
+/// Further bytes to allow for a record that turns the page of its collection into a tree.
+const NEW_TREE: u64 = 2_048;
+
 /// Bytes that any sync may add, as ops do, if the limit is 128 MiB or more.
 const SMALL: u64 = 1 << 20;
 
@@ -73,8 +76,9 @@ impl Growth {
         let count = if is_admitted { entries } else { entries + later };
         let room = memory.room(2);
         let sent = chunk.keys.iter().map(|key| key.size() as u64).sum::<u64>();
+        let trees = NEW_TREE * chunk.keys.len() as u64;
         // Most syncs are far from the limit, and need not look up each key twice.
-        if (sent / entries + MOST_OVERHEAD).saturating_mul(count) <= room {
+        if (sent / entries + MOST_OVERHEAD).saturating_mul(count) <= room.saturating_sub(trees) {
             return true;
         }
         let before = self.bytes.max(0) as u64;
