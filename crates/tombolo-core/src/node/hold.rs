@@ -286,9 +286,22 @@ impl<T: Tables> Holding<'_, T> {
         } else if self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds() {
             // The peer is not rehearsing, but must hold its table as well.
             self.say_apart(from, id, true);
-        } else if !self.is_filling(id) || self.reported(from, id).is_some_and(|it| it.is_empty()) {
+        } else if !self.is_filling(id)
+            || self.reported(from, id).is_some_and(|it| it.is_empty())
+            || self.has_all_of(from, id)
+        {
             self.release(from, id);
         }
+    }
+
+    /// Returns true if this copy has all that `peer` and its own sources have reported.
+    /// Restored copies that ask each other in a ring would else wait for ever.
+    fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
+        self.cx.catalog[id].fragments.iter().all(|&id| {
+            let covers = |seen| self.cx.catalog.with(id, |table| table.origins().covers_all(&seen));
+            let mut peers = self.replication[id].peers().chain([peer]);
+            peers.all(|peer| self.reported(peer, id).is_some_and(covers))
+        })
     }
 
     /// Handles the end of a table's first sync: towards held peers, the table now represents the

@@ -12,6 +12,7 @@
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
 //! | `crash N`, `restart N` | ends a process; starts a new one with the same node name |
+//! | `reload N` | writes snapshots, crashes N, and starts it from its disk |
 //! | `goodbye N`, `released N` | N says goodbye, and runs on; tests that no peer needs N |
 //! | `twin N` | starts a new process with the same node name while the old one runs |
 //! | `alter N TEXT` | alters the table through N |
@@ -131,12 +132,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
             let nodes = if all { world.config.nodes } else { words.len() - 1 };
             for at in 0..nodes {
                 let process = world.start(if all { at } else { number(at + 1) });
-                world.create(process, 0);
-                // The script opens the links itself. Until then, an address where nothing ever
-                // answers keeps the node from beginning a cluster.
-                world.procs[process].discovered = true;
-                let nowhere = vec![format!("n{}:1", world.config.nodes)];
-                world.event(process, Event::Discovered { addresses: nowhere, complete: true });
+                begin(world, process);
             }
         }
         "one-step" => world.config.one_step_bytes = number(1),
@@ -187,6 +183,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
     // Look the peer up lazily, because most commands name only one node.
     let peer = || running(world, second.expect("a second node"));
     match words[0] {
+        "reload" => reload(world, process),
         "crash" => world.crash(process),
         "goodbye" => world.say_goodbye(process),
         "alter" | "drop" | "approve" | "choose" | "forget" => {
@@ -374,4 +371,24 @@ fn come(world: &mut World, words: &[&str]) -> Checked {
         world.settle_step()?;
     }
     require(world, process, false, || "it never came so far".to_string())
+}
+
+fn reload(world: &mut World, process: usize) {
+    world.config.snapshots = true;
+    (0..50).for_each(|_| world.some_snapshot(process));
+    let dropped = world.procs[process].node.dropped();
+    world.crash(process);
+    let next = world.start(world.procs[process].slot);
+    world.start_from_disk(next, dropped);
+    begin(world, next);
+}
+
+/// Lets a new process create the table, and look for its cluster.
+fn begin(world: &mut World, process: usize) {
+    world.create(process, 0);
+    // The script opens the links itself. Until then, an address where nothing ever
+    // answers keeps the node from beginning a cluster.
+    world.procs[process].discovered = true;
+    let nowhere = vec![format!("n{}:1", world.config.nodes)];
+    world.event(process, Event::Discovered { addresses: nowhere, complete: true });
 }

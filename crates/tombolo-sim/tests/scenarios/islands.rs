@@ -279,3 +279,26 @@ fn new_nodes_that_met_under_another_declaration_are_filled_by_a_cluster_that_hol
          whole",
     );
 }
+
+/// All begin at once. Each gets the report of the next node first, and asks it to fill its copy.
+#[test]
+fn restored_copies_that_ask_each_other_in_a_ring_open() {
+    for policy in ["policy=newest merge=hold", "policy=ignore", "policy=yield_island"] {
+        let story = format!(
+            "declare {policy}
+             start all \n link all \n wait 60
+             put 0 a kept \n wait 60
+             reload 0 \n reload 1 \n reload 2
+             wait 30 \n link all
+             deliver 0 1 messages 2 \n deliver 1 2 messages 2 \n deliver 2 0 messages 2
+             deliver 1 0 messages 2 \n deliver 2 1 messages 2 \n deliver 0 2 messages 2
+             pass 10 \n tick 0 \n tick 1 \n tick 2
+             deliver 1 0 control 9 \n deliver 2 1 control 9 \n deliver 0 2 control 9
+             wait 2000
+             open 0 \n open 1 \n open 2
+             expect 2 a kept
+             whole"
+        );
+        scenario(3, &story);
+    }
+}

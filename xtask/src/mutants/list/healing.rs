@@ -102,6 +102,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true || strangers",
     },
     Mutant {
+        name: "hold: restored copies refuse each other in a ring",
+        seeds: 0,
+        file: "node/hold.rs",
+        right: "self.has_all_of(from, id)",
+        wrong: "false",
+    },
+    Mutant {
+        name: "19: a new tree takes no memory",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "room.saturating_sub(trees)",
+        wrong: "room",
+    },
+    Mutant {
         name: "19: a join takes any memory",
         seeds: 0,
         file: "node/replication/room.rs",
