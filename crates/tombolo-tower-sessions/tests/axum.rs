@@ -46,6 +46,8 @@ async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
     assert!(ask(b, "/", cookie).await.ends_with("visit 2"));
     cluster.split(&[1]).await;
     assert!(ask(c, "/", cookie).await.ends_with("visit 3"));
+    // The later write counts, and the clocks of two nodes agree only within milliseconds.
+    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     ask(b, "/logout", cookie).await;
     cluster.heal().await;
     assert!(ask(c, "/", cookie).await.ends_with("visit 1"));
