@@ -10,6 +10,9 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
 
+/// Bytes of copied values after which [`Siblings::resolvable`] examines no further key.
+const COPIED: usize = 1 << 20;
+
 /// The keys that hold more than one value.
 #[derive(Default, Debug)]
 pub struct Siblings {
@@ -141,7 +144,7 @@ impl Siblings {
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `most` keys.
+    /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
     pub(super) fn resolvable<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -154,6 +157,7 @@ impl Siblings {
         let next: Vec<(&Box<[u8]>, &Alarm)> =
             self.keys.range::<[u8], _>(range).take(most).collect();
         let mut found = Vec::new();
+        let mut bytes = 0;
         for (key, _) in next.iter().filter(|(_, alarm)| alarm.is_none()) {
             // A hidden or expired value is not part of a conflict.
             let siblings = replica.visible(key, now);
@@ -163,7 +167,13 @@ impl Siblings {
             // leaders would overwrite each other for ever (rule 8).
             let settled = siblings.iter().all(|entry| entry.mark.outcome);
             if siblings.len() > 1 && all_stable && !settled {
+                let values = siblings.iter().filter_map(|entry| entry.value.as_deref());
+                bytes += values.map(<[u8]>::len).sum::<usize>();
                 found.push(Resolvable { key: (*key).clone(), siblings });
+            }
+            if bytes >= COPIED {
+                self.cursor = Some((*key).clone());
+                return found;
             }
         }
         // Fewer than `most` keys means that the scan is complete, and the next call starts over.

@@ -49,7 +49,7 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
-    /// and raise no alarm. Examines at most `most` keys.
+    /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
     pub fn resolvable(&mut self, now: Millis, most: usize) -> Vec<Resolvable> {
         if self.paused {
             return Vec::new();

@@ -82,6 +82,21 @@ fn outcomes_are_not_resolved_again() {
     assert_eq!(nodes[0].table.resolvable(NOW, 10)[0].siblings.len(), 3);
 }
 
+#[test]
+fn large_siblings_are_copied_a_mebibyte_at_a_time() {
+    let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
+    let value = vec![0; 300_000];
+    for key in 0..5 {
+        let put = || Change::Put { value: &value, expires: None, owner: None };
+        let ops = [0, 1].map(|at| nodes[at].write(NOW, &[key], put()).unwrap());
+        nodes[0].take_in(&ops[1]);
+    }
+    for expected in [&[0, 1][..], &[2, 3], &[4], &[0, 1]] {
+        let found = nodes[0].table.resolvable(NOW, 256);
+        assert_eq!(found.iter().map(|it| it.key[0]).collect::<Vec<_>>(), expected);
+    }
+}
+
 proptest! {
     #![proptest_config(config())]
 
