@@ -19,8 +19,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// `lock` keeps other nodes away from `path`. It is held until the group has ended, and no
-    /// thread reads its log any more.
+    /// `lock` keeps other nodes away from `path`. It is dropped with the last user of the
+    /// directory: the group, or a thread that reads its log.
     pub fn new(path: PathBuf, lock: impl Send + Sync + 'static) -> Directory {
         Directory { path, _lock: Box::new(lock) }
     }

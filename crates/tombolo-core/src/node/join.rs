@@ -26,7 +26,7 @@ use alloc::vec::Vec;
 /// This node's way into its cluster.
 #[derive(Debug)]
 pub(super) struct Join {
-    born: Millis,
+    searching_since: Millis,
     /// Every address that was known at the start was tried, or the time for that is over.
     started: bool,
     /// The node has every table of its cluster, or has begun the cluster.
@@ -46,7 +46,7 @@ pub(super) struct Join {
 impl Join {
     pub(super) fn new(now: Millis) -> Join {
         Join {
-            born: now,
+            searching_since: now,
             started: false,
             joined: false,
             name_taken: false,
@@ -57,12 +57,12 @@ impl Join {
     }
 
     pub(super) fn begin_search(&mut self, now: Millis) {
-        self.born = now;
+        self.searching_since = now;
     }
 
     /// Milliseconds since the process began to look for its peers.
     pub(super) fn age(&self, now: Millis) -> u64 {
-        now.since(self.born)
+        now.since(self.searching_since)
     }
 
     pub(super) fn has_started(&self) -> bool {

@@ -58,8 +58,8 @@ pub(crate) async fn begin(
     let place = Semaphore::try_acquire_owned(Arc::clone(&shared.exports)).map_err(|_| {
         Failure::other("ERR too many exports are being sent: try again when one has ended")
     })?;
-    shared.numbers_known().await?;
     let (numbered, left_out) = if only_functions {
+        shared.numbers_known().await?;
         Default::default()
     } else {
         shared.databases_known().await?;
