@@ -109,8 +109,8 @@ pub enum Message {
         /// The table's fingerprint at the reported `seen`.
         fingerprint: u64,
     },
-    /// The sender holds its table apart from the receiver's, because both were written
-    /// independently. The message also describes the sender's island, for the policy
+    /// The sender holds its table apart from the receiver's, or takes no sync from it, because both
+    /// were written independently. The message also describes the sender's island, for the policy
     /// `yield_island`.
     Apart {
         /// The table.
@@ -119,9 +119,9 @@ pub enum Message {
         members: u32,
         /// The lowest node name in the sender's island.
         lowest: String,
-        /// True if the hold is a rehearsal. The receiver must then hold its table too, even if it
-        /// has merged already.
-        rehearsal: bool,
+        /// True if the receiver must hold its table too, even if it replicates with the sender: in
+        /// a rehearsal, or because the two have taken the sides of different islands.
+        must_hold: bool,
     },
     /// A message about the atomic operations on the table (rule 12).
     Atomic {

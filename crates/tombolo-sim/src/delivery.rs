@@ -1,5 +1,6 @@
 //! Delivery of frames, steps of sync responses, and queues that overflow.
 
+use crate::driver::table_to_hold;
 use crate::fault::Fault;
 use crate::invariant::{apart, check_rest, room};
 use crate::network::{Channel, Lane};
@@ -122,7 +123,9 @@ impl World {
                 if matches!(message, Message::Sync { .. }) {
                     self.clients.synced_at.insert(channel.to, self.clients.history.len());
                 }
+                let held = table_to_hold(&message);
                 self.event(channel.to, Event::Received { from, message });
+                held.into_iter().for_each(|table| self.parted(channel.to, table, channel.from));
                 Delivered::Message
             }
             // The connection layer handles these frames itself. The core never sees them.

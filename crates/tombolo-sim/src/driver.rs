@@ -191,6 +191,9 @@ impl World {
             self.sight(Sight::FillInParts);
             self.procs[process].fills.insert((*table, peer));
         }
+        if let Some(table) = table_to_hold(message) {
+            self.parted(process, table, peer);
+        }
         let mut bytes = Vec::new();
         tombolo_wire::packet(&mut bytes, |out| tombolo_wire::encode_message(out, message));
         let lane = Lane::of(message);
@@ -274,13 +277,25 @@ impl World {
         }
     }
 
-    /// Stops sending the ops of a table to `peer`. No writer waits for it any more, as if its link
-    /// had broken.
     fn held_for_memory(&mut self, process: usize, table: TableId, peer: Incarnation) {
         self.sight(Sight::NoRoomToMerge);
         let peer = self.by_incarnation[&peer];
+        self.procs[process].short.insert((table, peer));
+        self.detach(process, table, peer);
+    }
+
+    /// Follows a node that has parted from a rival, or was told to (rule 8).
+    pub(crate) fn parted(&mut self, process: usize, table: TableId, peer: usize) {
+        let other = self.procs[peer].incarnation;
+        if self.procs[process].look(table, |t| t.is_attached(other)) == Some(false) {
+            self.detach(process, table, peer);
+        }
+    }
+
+    /// Stops sending the ops of a table to `peer`. No writer waits for it any more, as if its link
+    /// had broken.
+    fn detach(&mut self, process: usize, table: TableId, peer: usize) {
         let me = &mut self.procs[process];
-        me.short.insert((table, peer));
         me.fan_out.remove(&(table, peer));
         for (_, links) in me.truth.get_mut(&table).into_iter().flat_map(|it| &mut it.waiting) {
             links.retain(|(to, _)| *to != peer);
@@ -298,4 +313,9 @@ impl World {
             }
         }
     }
+}
+
+/// The table that the receiver of `message` must hold apart from the sender.
+pub(crate) fn table_to_hold(message: &Message) -> Option<TableId> {
+    message.table().filter(|_| matches!(message, Message::Apart { must_hold: true, .. }))
 }

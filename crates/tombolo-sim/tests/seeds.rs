@@ -23,6 +23,7 @@ fn a_seed_plays_the_same_schedule_twice() {
 fn the_oracles_allow_what_the_rules_do() {
     let rare = [
         (300_008_875, "an outcome keeps a write, and deletes only outcomes"),
+        (7_700_022_961, "no writer waits for a rival that its node has parted from"),
         (300_011_285, "a sibling expires just before the time of a renewal"),
         (391_089_385_842, "ops advance `seen` during the first filling of an empty node"),
         (
@@ -65,6 +66,20 @@ fn the_upkeep_finds_the_members_of_an_earlier_collection() {
 #[test]
 fn two_lone_nodes_link_once_their_clocks_are_corrected() {
     let failure = run_seed(17_641_571_172_395, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
+/// A sync of the island has broken off, and a new node has adopted the writes that it reflects.
+#[test]
+fn an_island_with_a_part_of_the_other_one_still_yields() {
+    let failure = run_seed(7_700_000_249, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
+/// A follower is a rival for a moment, just when the leader syncs for its lease.
+#[test]
+fn the_sync_of_a_rival_is_repeated_later() {
+    let failure = run_seed(7_700_046_650, 600, false).failure;
     assert!(failure.is_none(), "{failure:?}");
 }
 

@@ -205,7 +205,7 @@ fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
             table: read_table(reader.rename("apart"))?,
             members: reader.u32("members")?,
             lowest: read_name(reader, "lowest name")?,
-            rehearsal: reader.flag("rehearsal")?,
+            must_hold: reader.flag("must_hold")?,
         },
         JOIN => Message::Join(reader.rename("join").tag("state", JOIN_STATES)?),
         DROPPED => Message::Dropped(reader.rename("dropped").list(
@@ -257,11 +257,11 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write_vector(out, seen);
             write::u64(out, *fingerprint);
         }),
-        Message::Apart { table, members, lowest, rehearsal } => framed(out, APART, |out| {
+        Message::Apart { table, members, lowest, must_hold } => framed(out, APART, |out| {
             write::u64(out, table.0);
             write::u32(out, *members);
             write::string(out, lowest);
-            write::flag(out, *rehearsal);
+            write::flag(out, *must_hold);
         }),
         Message::Atomic { table, body } => framed(out, ATOMIC, |out| {
             write::u64(out, table.0);

@@ -9,21 +9,21 @@
 //! briefly while a third node connected both. The writes do reveal it: if the writes that each had
 //! when they met reach the other without this link, both are in one island.
 
+mod adoption;
+mod decisions;
 mod shortage;
 
 use super::context::Context;
-use super::event::{Effect, Notice};
+use super::event::Notice;
 use super::host::Tables;
 use super::replication::Replication;
 use super::view::{HeldView, Shortage};
 use crate::clock::VersionVector;
-use crate::declaration::Policy;
-use crate::error::AdminError;
 use crate::id::{Incarnation, TableId};
 use crate::message::Message;
 use crate::sync::{Aim, Preview};
 use crate::time::Millis;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use shortage::Unmet;
@@ -38,6 +38,11 @@ type Island = (u32, String);
 #[derive(Default, Debug)]
 pub(super) struct Holds {
     held: BTreeMap<(TableId, Incarnation), Held>,
+    /// The [adopted](adoption) writes of each table, until every linked peer has them.
+    adopted: BTreeMap<TableId, VersionVector>,
+    /// The peers that cannot be rivals, by first fragment: the last one whose writes were adopted,
+    /// and those for which a merge was decided since.
+    sources: BTreeSet<(TableId, Incarnation)>,
     /// True if every table is held apart from islands that come back, to see first what a join
     /// would change.
     is_rehearsal: bool,
@@ -58,10 +63,25 @@ struct Held {
     island: Option<Island>,
     /// This node's island, as last reported to the peer.
     told: Option<Island>,
+    /// The nodes of other islands that have joined this node during the hold. They do not count for
+    /// its island: one that yields would else grow by the winner's nodes, and override the rest.
+    newcomers: BTreeSet<Incarnation>,
     /// Set if this node lacks the memory to merge.
     need: Option<Unmet>,
     /// Bytes that the peer lacks to merge, if it has said so.
     peer_lacks: Option<u64>,
+    other_end: OtherEnd,
+}
+
+/// The state of the peer's end of a hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum OtherEnd {
+    /// The peer holds the table too, unless it asks for a join.
+    Holds,
+    /// The peer was told to hold the table. Until it attaches, its requests may be older than that.
+    Told,
+    /// The peer has ended its hold while this table was being filled.
+    Waits,
 }
 
 /// The stage of a hold.
@@ -85,8 +105,10 @@ impl Held {
             preview: None,
             island: None,
             told: None,
+            newcomers: BTreeSet::new(),
             need: None,
             peer_lacks: None,
+            other_end: OtherEnd::Holds,
         }
     }
 
@@ -184,20 +206,29 @@ impl Holds {
         self.of(id).map(view).collect()
     }
 
-    /// Records the island that a peer has reported.
-    pub(super) fn on_island(&mut self, peer: Incarnation, id: TableId, island: Island) {
-        if let Some(held) = self.get_mut(peer, id) {
-            held.island = Some(island);
+    /// Records that a peer holds the table too, and its island if it has settled.
+    pub(super) fn on_apart(&mut self, peer: Incarnation, id: TableId, island: Option<Island>) {
+        let Some(held) = self.get_mut(peer, id) else { return };
+        held.island = island;
+        if held.other_end == OtherEnd::Waits {
+            held.other_end = OtherEnd::Holds;
         }
+    }
+
+    fn set_other_end(&mut self, peer: Incarnation, id: TableId, other_end: OtherEnd) {
+        self.held.entry((id, peer)).and_modify(|held| held.other_end = other_end);
     }
 
     /// Forgets a hold without joining the peer.
     pub(super) fn forget(&mut self, peer: Incarnation, id: TableId) {
         self.held.remove(&(id, peer));
+        self.sources.remove(&(id, peer));
     }
 
     pub(super) fn remove(&mut self, id: TableId) {
         self.held.retain(|(table, _), _| *table != id);
+        self.adopted.remove(&id);
+        self.sources.retain(|(table, _)| *table != id);
     }
 }
 
@@ -218,7 +249,7 @@ impl<T: Tables> Holding<'_, T> {
             // The nodes share only the declaration. The records come from the log (rule 17).
             self.replication.add_peer(peer, id);
             self.replication.on_synced(peer, id);
-        } else if self.cx.catalog[id].declaration.holds() || self.holds.is_rehearsal {
+        } else if self.keeps_apart(id) {
             self.hold(peer, id);
         } else {
             self.tell_table(id);
@@ -226,13 +257,26 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    pub(super) fn hold(&mut self, peer: Incarnation, id: TableId) {
+    /// Returns true if islands that have both written the table must not merge by themselves.
+    fn keeps_apart(&self, id: TableId) -> bool {
+        self.cx.catalog[id].declaration.holds() || self.holds.is_rehearsal
+    }
+
+    fn hold(&mut self, peer: Incarnation, id: TableId) {
         assert!(!self.replication[id].has_peer(peer), "a held peer does not replicate");
+        self.adopt_from_island(id);
         let held =
             Held::new(self.now, self.cx.catalog.with(id, |table| table.seen()), Stage::Meeting);
         self.holds.held.insert((id, peer), held);
         self.tell_table(id);
         self.replication.tell_standing(self.cx, peer, id);
+    }
+
+    /// Holds a peer that was met before, and whose report may have overtaken the news of the hold.
+    pub(super) fn hold_anew(&mut self, peer: Incarnation, id: TableId) {
+        self.hold(peer, id);
+        let theirs = self.reported(peer, id);
+        self.holds.held.entry((id, peer)).and_modify(|held| held.theirs = theirs);
     }
 
     fn tell_table(&self, id: TableId) {
@@ -241,11 +285,23 @@ impl<T: Tables> Holding<'_, T> {
         self.cx.catalog.with(id, |table| table.set_held(is_held));
     }
 
+    /// Ends the hold of a peer before the peer has asked for it, and so adopts its writes.
+    fn release(&mut self, peer: Incarnation, id: TableId) {
+        self.adopt(peer, id, &self.reported(peer, id).unwrap_or_default());
+        self.end_hold(peer, id);
+    }
+
     /// Ends the hold of a peer, and starts replicating with it.
-    pub(super) fn release(&mut self, peer: Incarnation, id: TableId) {
+    fn end_hold(&mut self, peer: Incarnation, id: TableId) {
         let Some(held) = self.holds.held.remove(&(id, peer)) else { return };
         // A preview may be under way, and a table has only one sync with a peer at a time.
         self.cx.catalog.with(id, |table| table.abandon(peer));
+        for ((table, _), other) in &mut self.holds.held {
+            // After the first node of another island, its others may join without a decision.
+            if *table == id && (held.is_apart() || !other.newcomers.is_empty()) {
+                other.newcomers.insert(peer);
+            }
+        }
         if held.is_apart() && self.cx.catalog[id].fragment == 0 {
             self.cx.effects.notify(Notice::Rejoined { table: id, peer });
         }
@@ -259,9 +315,9 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    /// Ends the hold of a peer in every fragment of a table.
-    fn release_all(&mut self, peer: Incarnation, id: TableId) {
-        self.cx.catalog.fragments(id).iter().for_each(|id| self.release(peer, *id));
+    /// The first fragment of a table, which stands for all.
+    fn home(&self, id: TableId) -> TableId {
+        self.cx.catalog[id].fragments[0]
     }
 
     /// Returns true if any fragment of the table is being filled.
@@ -274,33 +330,68 @@ impl<T: Tables> Holding<'_, T> {
         self.cx.catalog.with(id, |table| table.reported(peer).map(|(seen, _)| seen))
     }
 
-    /// Handles a held peer that asks to merge, by decision or because both nodes are in one island.
-    /// While this node is being filled from one island, it refuses peers that have records:
-    /// accepting them would connect two islands.
-    pub(super) fn on_join(&mut self, from: Incarnation, id: TableId) {
+    /// Those of `writes` that this copy lacks.
+    fn unseen(&self, id: TableId, writes: &VersionVector) -> VersionVector {
+        self.cx.catalog.with(id, |table| writes.beyond(&table.seen()))
+    }
+
+    /// Handles the attachment of a peer, which so says that it does not hold the table apart.
+    pub(super) fn on_attach(&mut self, from: Incarnation, id: TableId) {
+        self.holds.set_other_end(from, id, OtherEnd::Holds);
+        self.on_join(from, id);
+    }
+
+    /// Handles a request for a join. It says the same, unless it has crossed the news of the hold.
+    pub(super) fn on_ask(&mut self, from: Incarnation, id: TableId) {
+        let counts = |held: &Held| held.other_end != OtherEnd::Told && held.shortage().is_none();
+        if self.holds.get(from, id).is_some_and(counts) {
+            self.on_join(from, id);
+        }
+    }
+
+    /// Handles a held peer that asks to merge, by decision or because this node has all its writes.
+    /// While this node is being filled from one island, it refuses peers that may bring other
+    /// records: accepting them would connect two islands.
+    fn on_join(&mut self, from: Incarnation, id: TableId) {
         if !self.holds.withholds(from, id) {
             return;
         }
+        let is_rehearsed = self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds();
         if self.holds.is_short(from, id) {
-            self.release(from, id);
-        } else if self.holds.is_rehearsal && !self.cx.catalog[id].declaration.holds() {
+            self.end_hold(from, id);
+        } else if is_rehearsed && !self.has_writes_at_meeting(from, id) {
             // The peer is not rehearsing, but must hold its table as well.
             self.say_apart(from, id, true);
+            self.holds.set_other_end(from, id, OtherEnd::Told);
         } else if !self.is_filling(id)
             || self.reported(from, id).is_some_and(|it| it.is_empty())
             || self.has_all_of(from, id)
         {
-            self.release(from, id);
+            self.end_hold(from, id);
+        } else {
+            self.holds.set_other_end(from, id, OtherEnd::Waits);
         }
+    }
+
+    /// Returns true if this copy has all that `peer` had when the hold began.
+    fn has_writes_at_meeting(&self, peer: Incarnation, id: TableId) -> bool {
+        self.unmerged(peer, id).all(|id| {
+            let theirs = self.holds.get(peer, id).and_then(|held| held.theirs.as_ref());
+            theirs.is_some_and(|theirs| self.unseen(id, theirs).is_empty())
+        })
+    }
+
+    /// Returns true if this copy has all that `peer` has reported.
+    fn has_reported_writes(&self, peer: Incarnation, id: TableId) -> bool {
+        self.reported(peer, id).is_some_and(|seen| self.unseen(id, &seen).is_empty())
     }
 
     /// Returns true if this copy has all that `peer` and its own sources have reported.
     /// Restored copies that ask each other in a ring would else wait for ever.
     fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
         self.cx.catalog[id].fragments.iter().all(|&id| {
-            let covers = |seen| self.cx.catalog.with(id, |table| table.origins().covers_all(&seen));
             let mut peers = self.replication[id].peers().chain([peer]);
-            peers.all(|peer| self.reported(peer, id).is_some_and(covers))
+            peers.all(|peer| self.has_reported_writes(peer, id))
         })
     }
 
@@ -309,7 +400,12 @@ impl<T: Tables> Holding<'_, T> {
     pub(super) fn on_filled(&mut self, id: TableId) {
         for (peer, id) in self.holds.within(&[id]) {
             let seen = self.cx.catalog.with(id, |table| table.seen());
-            self.holds.held.entry((id, peer)).and_modify(|held| held.mine = seen);
+            self.holds.held.entry((id, peer)).and_modify(|held| {
+                held.mine = seen;
+                if !held.is_apart() {
+                    held.since = self.now;
+                }
+            });
             self.replication.tell_standing(self.cx, peer, id);
         }
     }
@@ -327,32 +423,30 @@ impl<T: Tables> Holding<'_, T> {
         self.compare(from, id);
     }
 
-    /// Ends a hold if, in every fragment, one of the two nodes already has all that the other had
-    /// when they met. A table that is being filled joins one peer at a time, because it must not
-    /// connect two islands.
+    /// Ends a hold if, in every fragment, the peer has all that this copy had when they met, or has
+    /// adopted. The node that is ahead waits for that: only the other knows whose side it takes. A
+    /// table that is being filled joins one peer at a time, because it must not connect islands.
     fn compare(&mut self, peer: Incarnation, id: TableId) {
         // Two nodes that have not joined belong to no island. If they ended their hold, each would
         // count as being filled, and stay apart from the nodes that have the records.
         if !self.cx.feeds(peer) || self.is_filling(id) {
             return;
         }
-        // A side that was empty when the two met may since have been filled by a third island. That
-        // island's content then decides.
-        let mut had_something = false;
-        let mut covered = true;
-        let mut included = true;
-        for id in self.unmerged(peer, id) {
-            let held = self
-                .holds
-                .get(peer, id)
-                .filter(|held| held.stage != Stage::Overriding && held.shortage().is_none());
-            let Some(Held { mine, theirs: Some(theirs), .. }) = held else { return };
-            had_something |= !theirs.is_empty();
-            covered &= self.cx.catalog.with(id, |table| table.origins().covers_all(theirs));
-            included &= self.reported(peer, id).is_some_and(|seen| seen.includes(mine));
-        }
-        if had_something && covered || included {
-            self.release_all(peer, id);
+        let has_ours = |id| {
+            let held = self.holds.get(peer, id).filter(|held| {
+                held.theirs.is_some()
+                    && held.stage != Stage::Overriding
+                    && held.shortage().is_none()
+            });
+            held.zip(self.reported(peer, id)).is_some_and(|(held, seen)| seen.includes(&held.mine))
+        };
+        let has_adopted =
+            |id| self.includes_adopted(id, &self.reported(peer, id).unwrap_or_default());
+        if self.holds.has(peer, id)
+            && self.unmerged(peer, id).all(has_ours)
+            && self.cx.catalog[id].fragments.iter().copied().all(has_adopted)
+        {
+            self.cx.catalog.fragments(id).iter().for_each(|id| self.release(peer, *id));
         }
     }
 
@@ -377,15 +471,23 @@ impl<T: Tables> Holding<'_, T> {
                 self.look_for_room(peer, id);
                 continue;
             }
+            if self.holds.get(peer, id).is_some_and(|held| held.other_end == OtherEnd::Waits) {
+                self.on_join(peer, id);
+            }
             self.compare(peer, id);
-            let settled = self.cx.feeds(peer) && self.is_settled(peer, id);
+            let is_meeting = !self.holds.is_apart(peer, id) && self.cx.feeds(peer);
+            let settled = is_meeting && self.is_settled(peer, id);
             let Some(held) = self.holds.get_mut(peer, id) else { continue };
-            if held.stage == Stage::Meeting && settled {
+            if settled {
                 held.stage = Stage::Apart;
                 // One notice per table is enough.
                 if self.cx.catalog[id].fragment == 0 {
                     self.cx.effects.notify(Notice::Apart { table: id, peer });
                 }
+            }
+            // A preview would miss the conflicts with the writes that are on their way.
+            if self.holds.withholds(peer, id) && self.is_changing_sides(id) {
+                continue;
             }
             self.tell_island(peer, id);
             self.look_again(peer, id);
@@ -394,31 +496,36 @@ impl<T: Tables> Holding<'_, T> {
     }
 
     /// Returns true if the hold has lasted so long in every fragment that no message in flight
-    /// could still end it.
+    /// could still end it. A peer without other writes is no island, unless it says so.
     fn is_settled(&self, peer: Incarnation, id: TableId) -> bool {
         // Three intervals leave time for the reports that may end the hold.
         let long = 3 * self.cx.settings.sync_interval;
         let lasts = |held: &Held| held.theirs.is_some() && self.now.since(held.since) >= long;
         !self.is_filling(id)
             && self.unmerged(peer, id).all(|id| self.holds.get(peer, id).is_some_and(lasts))
+            && (self.holds.get(peer, id).is_some_and(|held| held.island.is_some())
+                || !self.unmerged(peer, id).all(|id| self.has_reported_writes(peer, id)))
     }
 
-    /// The island of this node for the table.
-    fn island(&self, id: TableId) -> Island {
-        let names = || self.replication[id].peers().map(|peer| self.cx.links.name(peer));
+    /// The island of this node for the table, in its contest with `other`.
+    fn island(&self, other: Incarnation, id: TableId) -> Island {
+        let held = self.holds.get(other, id);
+        let counts = |peer: &Incarnation| held.is_none_or(|held| !held.newcomers.contains(peer));
+        let names =
+            || self.replication[id].peers().filter(counts).map(|peer| self.cx.links.name(peer));
         (names().count() as u32 + 1, names().fold(&*self.cx.settings.id.name, Ord::min).into())
     }
 
     /// Tells a peer that it is held apart, with the size and lowest name of this island.
-    fn say_apart(&mut self, to: Incarnation, table: TableId, rehearsal: bool) {
-        let (members, lowest) = self.island(table);
-        self.cx.effects.send(to, Message::Apart { table, members, lowest, rehearsal });
+    fn say_apart(&mut self, to: Incarnation, table: TableId, must_hold: bool) {
+        let (members, lowest) = self.island(to, table);
+        self.cx.effects.send(to, Message::Apart { table, members, lowest, must_hold });
     }
 
     /// Sends a held peer the size and lowest name of this island whenever they change. With a stale
     /// size, each island might expect the other to override it.
     fn tell_island(&mut self, to: Incarnation, id: TableId) {
-        let island = self.island(id);
+        let island = self.island(to, id);
         let held = self.holds.get_mut(to, id).filter(|held| held.stage == Stage::Apart);
         let Some(held) = held else { return };
         if held.told.as_ref() != Some(&island) {
@@ -447,88 +554,5 @@ impl<T: Tables> Holding<'_, T> {
             held.preview = Some((preview, self.now));
         }
         self.yield_or_not(peer, id);
-    }
-
-    /// Applies the policy `yield_island`. Islands without a conflict merge. Otherwise the island
-    /// with more nodes wins, and on a tie the island whose lowest node name is greater.
-    fn yield_or_not(&mut self, peer: Incarnation, id: TableId) {
-        if self.cx.catalog[id].declaration.policy != Policy::YieldIsland {
-            return;
-        }
-        let Some(Held { since, island: Some(theirs), .. }) = self.holds.get(peer, id) else {
-            return;
-        };
-        // One decision applies to all fragments, so every fragment needs a preview first.
-        let mut conflicts = 0;
-        for id in self.unmerged(peer, id) {
-            let held = self.holds.get(peer, id).filter(|held| held.stage == Stage::Apart);
-            let Some(Held { preview: Some((preview, _)), .. }) = held else { return };
-            conflicts += preview.conflicts;
-        }
-        if conflicts == 0 {
-            return self.release_all(peer, id);
-        }
-        let mine = self.island(id);
-        // The node with the lowest name decides for its island. If it has no link to the peer,
-        // another node decides after a while.
-        let leads = mine.1 == self.cx.settings.id.name;
-        let long = self.now.since(*since) >= 10 * self.cx.settings.sync_interval;
-        if mine > *theirs && (leads || long) {
-            self.cx.catalog.fragments(id).iter().for_each(|id| self.speak(peer, *id));
-        }
-    }
-
-    /// Makes this island win: the peer gets all writes that are made here from now on. Before any
-    /// of the peer's data is taken in, the writes that only its island made are found and
-    /// overridden.
-    fn speak(&mut self, peer: Incarnation, id: TableId) {
-        // Attach only once: a second attachment would move `acked` past ops that the peer never
-        // acknowledged.
-        let held = self.holds.get_mut(peer, id).filter(|held| held.stage != Stage::Overriding);
-        let Some(held) = held else { return };
-        held.stage = Stage::Overriding;
-        self.cx.catalog.with(id, |table| table.abandon(peer));
-        self.cx.effects.push(Effect::Attach { table: id, to: peer });
-        self.cx.ask_for(self.now, peer, id, Aim::Override);
-    }
-}
-
-/// The decisions of an operator.
-impl<T: Tables> Holding<'_, T> {
-    /// Merges a table with every peer that it is held apart from.
-    pub(super) fn approve(&mut self, name: &str) -> Result<(), AdminError> {
-        self.held_of(name)?.into_iter().for_each(|(peer, id)| self.release(peer, id));
-        Ok(())
-    }
-
-    /// Lets this island's content replace that of every peer that the table is held apart from.
-    pub(super) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
-        let mut held = self.held_of(name)?;
-        held.retain(|(peer, id)| !self.holds.is_short(*peer, *id));
-        let home = self.cx.catalog.id_of(name);
-        // A table that is being filled cannot be chosen as a side yet.
-        if held.is_empty() || !self.cx.catalog[home].writable {
-            return Err(AdminError::NothingHeld(name.into()));
-        }
-        self.cx.wake(home);
-        held.into_iter().for_each(|(peer, id)| self.speak(peer, id));
-        Ok(())
-    }
-
-    fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, AdminError> {
-        let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
-        let held = self.holds.within(&self.cx.catalog[home].fragments);
-        if held.is_empty() { Err(AdminError::NothingHeld(name.into())) } else { Ok(held) }
-    }
-
-    /// Starts or ends a rehearsal. At its end, tables with `merge=auto` join.
-    pub(super) fn rehearse(&mut self, on: bool) {
-        self.holds.is_rehearsal = on;
-        let held: Vec<_> = self.holds.held.keys().copied().collect();
-        for (id, peer) in held {
-            if !on && !self.cx.catalog[id].declaration.holds() && !self.holds.is_short(peer, id) {
-                self.release(peer, id);
-            }
-        }
     }
 }

@@ -122,6 +122,7 @@ impl Replicated {
         cx: &Context<impl Tables>,
         now: Millis,
         id: TableId,
+        rivals: &BTreeSet<(Incarnation, TableId)>,
     ) -> Vec<Incarnation> {
         self.leave_to_leader(cx, id);
         let Settings { ask_timeout, sync_interval, .. } = cx.settings;
@@ -154,7 +155,7 @@ impl Replicated {
                 // During its first filling, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !has_begun || !due.is_empty());
                 let is_wanted = behind || !peers[&peer] || table.has_offer(peer);
-                if was_idle && is_wanted && !waits || stuck {
+                if was_idle && is_wanted && !waits && !rivals.contains(&(peer, id)) || stuck {
                     due.push(peer);
                 }
             }
@@ -338,14 +339,21 @@ impl Replication {
         cx.ask_for(now, peer, id, Aim::Join);
     }
 
+    /// Abandons the sync with `peer`, and lets a tick ask again: a lease may depend on it.
+    pub(super) fn postpone(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+        cx.catalog.with(id, |table| table.abandon(peer));
+        self.of(id).peers.entry(peer).and_modify(|synced| *synced = false);
+    }
+
     /// Repeats syncs whose response has stalled. Also requests a sync from peers that have been
-    /// ahead of this node for too long, even without a gap.
+    /// ahead of this node for too long, even without a gap, except from `rivals` (rule 8).
     pub(super) fn tick(
         &mut self,
         cx: &mut Context<impl Tables>,
         now: Millis,
         awake: &[TableId],
         is_short: impl Fn(Incarnation, TableId) -> bool,
+        rivals: &BTreeSet<(Incarnation, TableId)>,
     ) {
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
@@ -355,7 +363,8 @@ impl Replication {
                 let complete = self.tables[&id].peers().filter(|peer| table.is_finishing(*peer));
                 self.finishing.extend(complete.map(|peer| (peer, id)));
             });
-            wanted.extend(self.of(id).take_due(cx, now, id).into_iter().map(|peer| (peer, id)));
+            let due = self.of(id).take_due(cx, now, id, rivals);
+            wanted.extend(due.into_iter().map(|peer| (peer, id)));
         }
         for table in awake.iter().copied() {
             for peer in self.of(table).take_differing(cx, now, table) {

@@ -208,6 +208,11 @@ impl<S: Store> Table<S> {
         self.content.replica().horizon().is_catching_up()
     }
 
+    /// The components of the horizon that `seen` does not cover.
+    pub(crate) fn ahead(&self) -> VersionVector {
+        self.content.replica().ahead()
+    }
+
     /// Ends catching up once none of the missing writes could arrive for `calm` milliseconds.
     /// `may_arrive` tests the first missing write of an origin.
     ///
@@ -219,7 +224,7 @@ impl<S: Store> Table<S> {
         calm: u64,
         may_arrive: impl Fn(&Self, Dot) -> bool,
     ) -> Option<VersionVector> {
-        let ahead = self.content.replica().ahead();
+        let ahead = self.ahead();
         let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
         let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
         self.content.replica_mut().drop_horizon_when_calm(expects_more, now, calm).then_some(ahead)

@@ -122,7 +122,7 @@ fn a_first_filling_does_not_wait_for_the_part_of_a_peer_that_rehearses() {
     assert!(is_asked(effects.clone(), &peer()) && is_asked(effects, &third()), "each for a part");
 
     let table = TableId::of("t");
-    let apart = Message::Apart { table, members: 1, lowest: "peer".into(), rehearsal: true };
+    let apart = Message::Apart { table, members: 1, lowest: "peer".into(), must_hold: true };
     receives(&mut node, &peer(), apart);
     node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
     let mut effects = links(&mut node, &third());

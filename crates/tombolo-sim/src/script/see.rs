@@ -112,7 +112,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
 /// Returns the visible value of a key, or all its visible values.
 fn values(world: &mut World, process: usize, words: &[&str]) -> String {
     let now = world.local(process);
-    let table = world.fragment_id(process, 0, 0);
+    let table = super::fragment_of(world, process, words[2]);
     let tables = world.procs[process].node.tables();
     let declared = tables.declared(table).expect("the table is there");
     let key = words[2].as_bytes();

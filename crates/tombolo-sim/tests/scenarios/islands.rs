@@ -1,6 +1,7 @@
 //! Tables that are held apart after a network split.
 
 use crate::scenario;
+use tombolo_sim::Rng;
 
 /// Plays the split of three nodes, in which the last is alone. Both sides write the keys a and b.
 fn split(policy: &str, expected: &str) {
@@ -301,4 +302,144 @@ fn restored_copies_that_ask_each_other_in_a_ring_open() {
         );
         scenario(3, &story);
     }
+}
+
+/// Returns a story in which nodes 0 and 1 make `writes` while they are cut off. The others write
+/// nothing, and are in random islands. Then the links come back in a random order, on slow lanes.
+fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str) -> String {
+    let islands: Vec<_> = (0..nodes).map(|it| if it < 2 { it } else { rng.below(5) }).collect();
+    let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
+    let mut cuts: Vec<_> = pairs.filter(|(a, b)| islands[*a] != islands[*b]).collect();
+    let mut story = format!(
+        "one-step {} \n declare {policy} fragments=2
+         start all \n link all \n wait 100 \n put 0 gone@1 old \n wait 60 \n",
+        rng.below(2) << 20,
+    );
+    story.extend(cuts.iter().map(|(a, b)| format!("cut {a} {b} \n unlink {a} {b} \n")));
+    story += &format!("{writes} \n wait 40 \n");
+    let pauses = 20 * rng.below(4);
+    while !cuts.is_empty() {
+        let (a, b) = cuts.swap_remove(rng.below(cuts.len()));
+        story += &format!("heal {a} {b} \n link {a} {b} \n");
+        for (from, to) in [(a, b), (b, a)] {
+            story += &format!("hold {from} {to} control {} \n", 10 * rng.below(2));
+        }
+        if rng.chance(pauses) {
+            story += "wait 10 \n";
+        }
+    }
+    story
+}
+
+#[test]
+fn nodes_without_writes_connect_no_islands() {
+    for seed in 0..60 {
+        let rng = &mut Rng::new(seed);
+        let nodes = 3 + rng.below(4);
+        let policy = if rng.chance(50) { "policy=ignore" } else { "policy=newest merge=hold" };
+        let left = format!("left@{}", rng.below(2));
+        let writes = format!("put 0 {left} one \n put 1 right@1 two \n del 1 gone@1");
+        let mut story = split_with_bystanders(rng, nodes, policy, &writes);
+        story += &format!(
+            "wait 300 \n held 0 1 \n held 1 0
+             expect 0 right@1 - \n expect 0 gone@1 old \n expect 1 {left} -
+             approve {} \n wait 300 \n",
+            rng.below(nodes),
+        );
+        for node in 0..nodes {
+            story += &format!("expect {node} {left} one \n expect {node} right@1 two \n");
+            story
+                .extend((0..node).map(|it| format!("joined {it} {node} \n joined {node} {it} \n")));
+        }
+        scenario(nodes, &(story + "whole"));
+    }
+}
+
+/// One island wins as a whole, whichever it is.
+#[test]
+fn nodes_without_writes_do_not_mix_islands_that_are_to_yield() {
+    for seed in 0..30 {
+        let rng = &mut Rng::new(seed);
+        let nodes = 3 + rng.below(3);
+        let writes = "put 0 a left \n put 0 l left \n put 1 a right \n put 1 r@1 right";
+        let story = split_with_bystanders(rng, nodes, "policy=yield_island", writes) + "whole \n";
+        let left = format!("{story} expect 1 a left \n expect 1 l left \n expect 1 r@1 -");
+        let right = format!("{story} expect 0 a right \n expect 0 r@1 right \n expect 0 l -");
+        tombolo_sim::play(nodes, &left).unwrap_or_else(|_| scenario(nodes, &right));
+    }
+}
+
+/// Nodes 2, 3 and 4 form one island without writes. Node 4 hears of both sides at second hand.
+#[test]
+fn nodes_without_writes_that_join_different_islands_part_until_an_approval() {
+    let writes: String =
+        (0..30).map(|it| format!("put 0 l v{it} \n put 1 r v{it} \n wait 10 \n")).collect();
+    let story = format!(
+        "declare policy=ignore \n start all \n link all \n wait 100
+         cut 0 1 \n cut 0 2 \n cut 0 3 \n cut 0 4 \n cut 1 2 \n cut 1 3 \n cut 1 4 \n wait 40
+         put 0 left one \n put 1 right two
+         heal 0 2 \n heal 1 3 \n link 0 2 \n link 1 3
+         {writes}
+         held 2 3 \n held 3 2
+         expect 2 left one \n expect 2 right - \n expect 3 right two \n expect 3 left -
+         approve 2
+         {writes}
+         joined 2 3 \n expect 0 right two \n expect 1 left one
+         whole"
+    );
+    scenario(5, &story);
+}
+
+#[test]
+fn a_new_node_with_a_part_of_one_island_neither_opens_nor_joins_another() {
+    scenario(
+        3,
+        "declare policy=ignore
+         cut 0 1 \n cut 1 2 \n start 0 1 \n wait 60
+         put 0 a left \n put 0 b left \n put 1 c right
+         start 2 \n link 0 2
+         come 2 0 receiving
+         cut 0 2 \n unlink 0 2 \n heal 1 2 \n link 1 2
+         wait 500
+         shut 2 \n expect 1 a - \n expect 1 b -
+         heal 0 2 \n wait 500
+         open 2 \n expect 2 b left \n expect 2 c -
+         whole",
+    );
+}
+
+/// Node 2 wins for its island, and joins node 0 long before node 3 hears of that.
+#[test]
+fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
+    scenario(
+        4,
+        "declare policy=yield_island \n start all \n link all \n wait 100
+         cut 0 2 \n cut 0 3 \n cut 1 2 \n cut 1 3 \n wait 40
+         put 0 a left \n put 0 l left \n put 3 a right \n put 3 r right \n wait 40
+         heal 0 3 \n link 0 3 \n wait 900
+         heal 0 2 \n link 0 2 \n wait 700
+         hold 2 3 control 300 \n hold 0 3 control 300 \n hold 3 0 control 300
+         wait 40 \n put 3 later right
+         wait 40 \n put 3 last right
+         whole
+         expect 0 a right \n expect 0 r right \n expect 0 l -
+         expect 0 later right \n expect 0 last right",
+    );
+}
+
+/// The middle node gets the writes of both ends at second hand, and each neighbour lags.
+#[test]
+fn a_chain_of_nodes_whose_ends_keep_writing_is_one_island() {
+    let writes: String =
+        (0..40).map(|it| format!("put 0 l v{it} \n put 4 r@1 v{it} \n wait 10 \n")).collect();
+    let story = format!(
+        "declare policy=ignore fragments=2 \n start all \n link all \n wait 100
+         cut 0 2 \n cut 0 3 \n cut 0 4 \n cut 1 3 \n cut 1 4 \n cut 2 4 \n wait 40
+         {writes}
+         put 0 left one \n put 4 right two
+         {writes}
+         expect 4 left one \n expect 0 right two
+         whole"
+    );
+    scenario(5, &story);
 }

@@ -426,8 +426,8 @@ pub fn message() -> impl Strategy<Value = Message> {
             fingerprint,
         }),
         1 => (table(), any::<u32>(), r"\PC{0,30}", any::<bool>()).prop_map(
-            |(table, members, lowest, rehearsal)| {
-                Message::Apart { table, members, lowest, rehearsal }
+            |(table, members, lowest, must_hold)| {
+                Message::Apart { table, members, lowest, must_hold }
             }
         ),
         2 => (table(), atomic_message()).prop_map(|(table, body)| Message::Atomic { table, body }),

@@ -14,7 +14,7 @@ pub enum Ack {
     /// Every node that was linked at the time of the write. A node that goes down or falls silent
     /// meanwhile is no longer waited for. A node whose links keep breaking is waited for again once
     /// it has caught up. In a [zonal](crate::Consistency::Zonal) table, only the nodes of this
-    /// node's site count.
+    /// node's site count. Nodes that the table is held apart from never count.
     #[default]
     All,
     /// This node alone. The others get the write as fast as they can. A writer that is faster than

@@ -428,7 +428,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "node/hold.rs",
         right: "self.holds.held.insert((id, peer), held);",
         wrong: "self.holds.held.insert((id, peer), held);\n\
-                self.cx.effects.push(Effect::Attach { table: id, to: peer });",
+                self.cx.effects.push(crate::Effect::Attach { table: id, to: peer });",
     },
     Mutant {
         name: "8: an island tells its size only once",

@@ -55,11 +55,7 @@ impl<T: Tables> Holding<'_, T> {
     fn meet_anew(&mut self, peer: Incarnation, id: TableId, change: impl FnOnce(&mut Held)) {
         self.holds.get_mut(peer, id).map(change);
         if !self.holds.is_short(peer, id) {
-            self.hold(peer, id);
-            // The peer's report may have overtaken the message that it has room.
-            if self.reported(peer, id).is_some() {
-                self.on_standing(peer, id);
-            }
+            self.hold_anew(peer, id);
         }
     }
 

@@ -180,8 +180,10 @@ impl<T: Tables> Node<T> {
             Message::Report { table, about, seen, fingerprint } => {
                 // No link will bring these events, so only a sync with the peer that reported them
                 // can.
-                if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now)) {
-                    self.replication.ask(cx, now, from, table);
+                if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
+                    && !self.holding(now).is_rival(from, table)
+                {
+                    self.replication.ask(&mut self.cx, now, from, table);
                 }
                 // Reports that are passed on say nothing of the peer itself.
                 if about == from {
@@ -189,14 +191,9 @@ impl<T: Tables> Node<T> {
                     self.holding(now).on_standing(from, table);
                 }
             }
-            Message::Apart { table, members, lowest, rehearsal } => {
-                if rehearsal && self.replication[table].has_peer(from) {
-                    // Writers here no longer wait for the peer, and a first filling no longer waits
-                    // for its part.
-                    self.part_from(from, table);
-                    self.holding(now).hold(from, table);
-                }
-                self.holds.on_island(from, table, (members, lowest));
+            Message::Apart { table, members, lowest, must_hold } => {
+                self.on_apart(now, from, table, must_hold);
+                self.holds.on_apart(from, table, (!must_hold).then_some((members, lowest)));
             }
             Message::Atomic { table, body } => self.leaders.on_message(cx, now, from, table, body),
             Message::Join(state) => {
@@ -232,7 +229,9 @@ impl<T: Tables> Node<T> {
         let awake = self.cx.attention.attend();
         let is_synced = |id: &TableId| !self.cx.catalog[*id].declaration.is_strict();
         let synced: Vec<TableId> = awake.iter().copied().filter(is_synced).collect();
-        self.replication.tick(&mut self.cx, now, &synced, |peer, id| self.holds.is_short(peer, id));
+        let rivals = self.holding(now).tell_rivals(&synced);
+        let is_short = |peer, id| self.holds.is_short(peer, id);
+        self.replication.tick(&mut self.cx, now, &synced, is_short, &rivals);
         self.holding(now).tick(&awake);
         if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
             self.replication.report(&mut self.cx, now, &synced);

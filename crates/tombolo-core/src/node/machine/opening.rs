@@ -112,7 +112,10 @@ impl<T: Tables> Node<T> {
             !state.has_peers() && !self.cx.links.were_lost_within(now, self.cx.settings.patience);
         // The peer that does not fit into the memory may have the only open copy (rule 19).
         let is_short = self.holds.peers(id).any(|peer| self.holds.is_short(peer, id));
-        let is_whole = state.is_filled(&self.cx) || nobody || self.is_filled_in_site(id);
+        // It has a part of one island's records, and the peers may be of another (rule 8).
+        let is_torn = self.holds.has_any(id) && self.holds.lacks_adopted(&self.cx, id);
+        let is_whole =
+            state.is_filled(&self.cx) || nobody && !is_torn || self.is_filled_in_site(id);
         !awaits && if is_short { state.has_synced_with_open() } else { is_whole }
     }
 

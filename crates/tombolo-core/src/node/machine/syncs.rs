@@ -50,7 +50,7 @@ impl<T: Tables> Node<T> {
             Finished::Pruned => self.replication.ask(&mut self.cx, now, peer, table),
             Finished::Looked(preview) => self.holding(now).on_looked(peer, table, preview),
             Finished::Exclusive(exclusive) => self.cx.effects.override_writes(table, exclusive),
-            Finished::Overridden => self.holding(now).release(peer, table),
+            Finished::Overridden => self.holding(now).merge(peer, table),
         }
         // With this sync the node may have joined, tables may open, and leaders may serve.
         self.cx.wake(table);
@@ -77,13 +77,42 @@ impl<T: Tables> Node<T> {
     }
 
     pub(super) fn on_attach(&mut self, now: Millis, from: Incarnation, id: TableId, seq: u64) {
-        // An `Attach` message implies that the peer no longer holds its table apart from ours.
-        self.holding(now).on_join(from, id);
+        self.holding(now).on_attach(from, id);
         // The peer also attaches after dropping a full queue, which may have held replies to this
         // node's requests.
         self.leaders.ask_again(now, from, id);
         if self.cx.catalog.with(id, |table| table.on_attach(from, seq)) == Arrival::Gap {
             self.replication.ask(&mut self.cx, now, from, id);
+        }
+    }
+
+    /// Handles a peer that takes nothing in from this node. If the two part, writers here no longer
+    /// wait for the peer, and a first filling no longer waits for its part.
+    pub(super) fn on_apart(
+        &mut self,
+        now: Millis,
+        from: Incarnation,
+        id: TableId,
+        must_hold: bool,
+    ) {
+        if !self.replication[id].has_peer(from) {
+            return;
+        }
+        if must_hold {
+            self.part_from(from, id);
+            self.holding(now).hold_anew(from, id);
+        } else if self.holding(now).is_rival(from, id) {
+            let mut fragments = self.cx.catalog.fragments(id).to_vec();
+            fragments.retain(|id| self.replication[*id].has_peer(from));
+            fragments.iter().for_each(|id| self.part_from(from, *id));
+            fragments.iter().for_each(|id| self.holding(now).hold_rival(from, *id));
+        } else {
+            // The peer asks for no sync, and so may know only an old report.
+            for id in self.cx.catalog.fragments(id).iter().copied() {
+                if self.replication[id].has_peer(from) && !self.replication[id].has_told(from) {
+                    self.replication.tell_standing(&mut self.cx, from, id);
+                }
+            }
         }
     }
 
@@ -98,13 +127,9 @@ impl<T: Tables> Node<T> {
         if let SyncBody::Full { missing } = body {
             return self.on_full(now, from, table, missing);
         }
-        // A request for a join says that the peer does not hold its table apart any more. A preview
-        // changes nothing, so a held peer gets a response to it.
+        // A preview changes nothing, so a held peer gets a response to it.
         if matches!(&body, SyncBody::Ask(ask) if ask.purpose != Purpose::Look) {
-            // The request may have crossed the message that the memory is full.
-            if !self.holds.is_short(from, table) {
-                self.holding(now).on_join(from, table);
-            }
+            self.holding(now).on_ask(from, table);
             if self.holds.withholds(from, table) {
                 return;
             }
@@ -118,6 +143,16 @@ impl<T: Tables> Node<T> {
             self.meetings.on_records(from, &mut self.cx.effects);
         }
         let is_open = self.leaders.open_copies(table)(from);
-        self.replication.on_sync(&mut self.cx, now, (from, table, session), body, is_open);
+        let sync = (from, table, session);
+        if let SyncBody::Chunk(chunk) = &body {
+            let horizon = chunk.seen_since.iter().chain(chunk.ahead.iter());
+            self.holding(now).check_response(sync, horizon);
+        }
+        let is_begin = matches!(body, SyncBody::Begin(_));
+        self.replication.on_sync(&mut self.cx, now, sync, body, is_open);
+        // The beginning has counted as a report, and changed no record.
+        if is_begin {
+            self.holding(now).check_response(sync, core::iter::empty());
+        }
     }
 }

@@ -1,0 +1,186 @@
+//! Nodes without writes of their own take the side of one island (rule 8).
+//!
+//! Such a node could join any island, and would connect two if it joined both. So would two such
+//! nodes that replicate with each other. Therefore a copy *adopts* the writes that it begins to
+//! take in from outside: at the end of a hold, or second hand in a sync. From then on it joins only
+//! peers that have them.
+//!
+//! A peer that replicates the table is a *rival* if it lacks adopted writes, and has other writes
+//! from outside. No sync is taken from it. Two nodes that are rivals of each other part.
+
+use super::{Holding, Holds, OtherEnd, Stage};
+use crate::clock::VersionVector;
+use crate::id::{Incarnation, TableId};
+use crate::node::context::Context;
+use crate::node::host::Tables;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::mem;
+
+impl Holds {
+    /// Returns true if any fragment of a table lacks writes that it has adopted.
+    pub(in crate::node) fn lacks_adopted(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
+        cx.catalog[id].fragments.iter().any(|id| {
+            let has = |writes| cx.catalog.with(*id, |table| table.origins().covers_all(writes));
+            !self.adopted.get(id).is_none_or(has)
+        })
+    }
+}
+
+impl<T: Tables> Holding<'_, T> {
+    /// Adopts those of the `writes` of `peer` that this copy lacks.
+    pub(super) fn adopt(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
+        let news = self.unseen(id, writes);
+        if news.is_empty() || !self.keeps_apart(id) {
+            return;
+        }
+        self.holds.adopted.entry(id).or_default().join(&news);
+        let home = self.home(id);
+        if self.holds.sources.insert((home, peer)) {
+            self.holds.sources.retain(|(table, source)| *table != home || *source == peer);
+        }
+        // The previews of other islands know nothing of the conflicts with these writes.
+        for ((table, other), held) in &mut self.holds.held {
+            if *table == id && held.stage == Stage::Apart && held.shortage().is_none() {
+                held.preview = None;
+                self.cx.catalog.with(id, |table| table.abandon(*other));
+            }
+        }
+    }
+
+    /// Adopts `writes` that `peer` has at second hand, once for each origin. Otherwise a peer that
+    /// only lags would never have them all while clients write.
+    fn adopt_foreign(&mut self, peer: Incarnation, id: TableId, writes: &VersionVector) {
+        let is_new = |origin| self.holds.adopted.get(&id).is_none_or(|it| it.reach(origin) == 0);
+        let news = self.foreign(id, writes).iter().filter(|(origin, _)| is_new(*origin)).collect();
+        self.adopt(peer, id, &news);
+    }
+
+    /// Adopts the writes that this island has, and that no sync has brought here yet.
+    pub(super) fn adopt_from_island(&mut self, id: TableId) {
+        for peer in self.replication[id].peers().collect::<Vec<_>>() {
+            if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
+                self.adopt_foreign(peer, id, &seen);
+            }
+        }
+    }
+
+    /// Returns true if `writes` include all that this copy has adopted.
+    pub(super) fn includes_adopted(&self, id: TableId, writes: &VersionVector) -> bool {
+        self.holds.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
+    }
+
+    /// Returns true if the table cannot speak for an island yet, because it lacks adopted writes.
+    /// An open one waits only for those that a peer can send.
+    pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
+        let is_coming = |&id: &TableId| {
+            let Some(adopted) = self.holds.adopted.get(&id) else { return false };
+            let missing = self.unseen(id, adopted);
+            let peers = self.replication[id].peers().filter(|peer| !self.is_rival(*peer, id));
+            let mut reports = peers.filter_map(|it| self.reported(it, id));
+            reports.any(|seen| missing.beyond(&seen) != missing)
+        };
+        let known = &self.cx.catalog[id];
+        self.holds.lacks_adopted(self.cx, id)
+            && (!known.writable || known.fragments.iter().any(is_coming))
+    }
+
+    /// Those of `writes` that are new, and whose origins do not replicate with this copy.
+    fn foreign(&self, id: TableId, writes: &VersionVector) -> VersionVector {
+        let adopted = |origin| self.holds.adopted.get(&id).map_or(0, |it| it.reach(origin));
+        let is_foreign = |(origin, seq): &(Incarnation, u64)| {
+            *seq > adopted(*origin) && !self.replication[id].has_peer(*origin)
+        };
+        self.unseen(id, writes).iter().filter(is_foreign).collect()
+    }
+
+    /// Returns true if `peer` is a rival, given that its copy of the fragment `id` has `writes`.
+    fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
+        let of = |it| if it == id { Some(writes.clone()) } else { self.reported(peer, it) };
+        let all = || self.cx.catalog[id].fragments.iter().filter_map(|it| Some((*it, of(*it)?)));
+        !self.holds.sources.contains(&(self.home(id), peer))
+            && all().any(|(id, writes)| !self.includes_adopted(id, &writes))
+            && all().any(|(id, writes)| !self.foreign(id, &writes).is_empty())
+    }
+
+    /// Returns true if `peer` is a rival, by its reports.
+    pub(in crate::node) fn is_rival(&self, peer: Incarnation, id: TableId) -> bool {
+        self.has_adopted(id)
+            && self.reported(peer, id).is_some_and(|seen| self.is_rival_with(peer, id, &seen))
+    }
+
+    fn has_adopted(&self, id: TableId) -> bool {
+        let has = |id| self.holds.adopted.contains_key(id);
+        self.keeps_apart(id) && self.cx.catalog[id].fragments.iter().any(has)
+    }
+
+    /// Abandons the sync with `peer` if its response shows it to be a rival. Beyond the peer's
+    /// reports, the response may reflect the writes of `horizon` (rule 16).
+    pub(in crate::node) fn check_response(
+        &mut self,
+        (peer, id, session): (Incarnation, TableId, u64),
+        horizon: impl Iterator<Item = (Incarnation, u64)>,
+    ) {
+        let is_open = || self.cx.catalog.with(id, |table| table.aim(peer, session).is_some());
+        if !self.keeps_apart(id) || !self.replication[id].has_peer(peer) || !is_open() {
+            return;
+        }
+        let reported = self.reported(peer, id).unwrap_or_default();
+        let writes = reported.iter().chain(horizon).collect();
+        if self.has_adopted(id) && self.is_rival_with(peer, id, &writes) {
+            self.replication.postpone(self.cx, peer, id);
+        } else {
+            self.adopt_foreign(peer, id, &writes);
+        }
+    }
+
+    /// Tells the rivals in these tables that they are, and returns them for each fragment.
+    pub(in crate::node) fn tell_rivals(
+        &mut self,
+        awake: &[TableId],
+    ) -> BTreeSet<(Incarnation, TableId)> {
+        awake.iter().for_each(|id| self.trim_adopted(*id));
+        let mut sources = mem::take(&mut self.holds.sources);
+        sources.retain(|(home, _)| self.has_adopted(*home));
+        self.holds.sources = sources;
+        let concerned = awake.iter().filter(|id| self.has_adopted(**id));
+        let homes: BTreeSet<_> = concerned.map(|id| self.home(*id)).collect();
+        let mut rivals = BTreeSet::new();
+        for home in homes {
+            for peer in self.replication[home].peers().collect::<Vec<_>>() {
+                if self.is_rival(peer, home) {
+                    self.say_apart(peer, home, false);
+                    rivals.extend(self.cx.catalog[home].fragments.iter().map(|id| (peer, *id)));
+                }
+            }
+        }
+        rivals
+    }
+
+    /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
+    fn trim_adopted(&mut self, id: TableId) {
+        let Some(adopted) = self.holds.adopted.get(&id) else { return };
+        let sources = || self.replication[id].peers();
+        if sources().any(|peer| self.cx.catalog.with(id, |table| table.asking(peer).is_some())) {
+            return;
+        }
+        let (seen, mut coming) = self.cx.catalog.with(id, |table| (table.seen(), table.ahead()));
+        coming.join(&seen);
+        sources().filter_map(|peer| self.reported(peer, id)).for_each(|it| coming.join(&it));
+        let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.reach(origin))));
+        let kept: VersionVector = kept.collect();
+        let has_them = |peer| self.reported(peer, id).is_some_and(|seen| seen.includes(&kept));
+        if seen.includes(&kept) && sources().chain(self.holds.peers(id)).all(has_them) {
+            self.holds.adopted.remove(&id);
+        } else {
+            self.holds.adopted.insert(id, kept);
+        }
+    }
+
+    /// Holds a former rival, and tells it to do the same.
+    pub(in crate::node) fn hold_rival(&mut self, peer: Incarnation, id: TableId) {
+        self.say_apart(peer, id, true);
+        self.hold_anew(peer, id);
+        self.holds.set_other_end(peer, id, OtherEnd::Told);
+    }
+}
