@@ -124,6 +124,15 @@ impl Feed {
         Ok(changes.iter().skip(skip).take(most).cloned().collect())
     }
 
+    /// Makes every watcher start over: all numbers issued so far become [`TooOld`].
+    pub fn reset(&mut self) {
+        let Some(open) = &mut self.open else { return };
+        open.changes.clear();
+        open.bytes = 0;
+        // Even a watcher that has read every change must miss one.
+        open.head += 1;
+    }
+
     /// Returns true if there were changes since the last call.
     pub fn take_changed(&mut self) -> bool {
         let Some(open) = &mut self.open else { return false };

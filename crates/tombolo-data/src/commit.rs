@@ -118,6 +118,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             rules,
             now: stamp.millis(),
             stamp,
+            epoch: self.table.epoch(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,

@@ -62,6 +62,13 @@ fn the_upkeep_finds_the_members_of_an_earlier_collection() {
     assert!(failure.is_none(), "{failure:?}");
 }
 
+/// A watcher scans a table with an expired value. Then the lone node's clock is set back.
+#[test]
+fn a_watcher_gets_a_value_that_is_visible_again() {
+    let failure = run_seed(80_250_308_077_306, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
 /// Two nodes begin alone, each while its clock is wrong, and refuse each other's time.
 #[test]
 fn two_lone_nodes_link_once_their_clocks_are_corrected() {
@@ -83,10 +90,24 @@ fn the_sync_of_a_rival_is_repeated_later() {
     assert!(failure.is_none(), "{failure:?}");
 }
 
+/// A hold for memory begins and ends while older ops are still queued on the link.
+#[test]
+fn an_op_that_an_attachment_has_overtaken_counts_as_seen() {
+    let failure = run_seed(80_250_308_077_168, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {
     let failure = run_seed(158_338_516_450_338, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
+/// A field is set beside an expired sum, which was written after the alteration.
+#[test]
+fn a_transaction_reads_its_own_writes_in_an_altered_table() {
+    let failure = run_seed(80_250_308_079_552, 600, false).failure;
     assert!(failure.is_none(), "{failure:?}");
 }
 

@@ -106,6 +106,11 @@ impl<S: Store> Replica<S> {
         self.has_collections = declaration.takes_collections();
     }
 
+    /// The epoch that events written now belong to.
+    pub fn epoch(&self) -> u8 {
+        self.precedence.epoch()
+    }
+
     /// The incarnation of this process.
     pub fn me(&self) -> Incarnation {
         self.me

@@ -93,7 +93,19 @@ impl<S: Store> Table<S> {
             self.content.merge_op(op);
         }
         let reach = self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());
-        if reach >= dot.seq { Arrival::InOrder } else { Arrival::Gap }
+        if reach >= dot.seq { Arrival::InOrder } else { self.claim_overtaken(from, dot, reach) }
+    }
+
+    /// Advances `seen` over an op that is next, although it is outside of its link's interval: the
+    /// attachment at the end of a hold overtakes the ops that were queued before the hold.
+    #[cold]
+    fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> Arrival {
+        if dot.seq - seen > 1 {
+            return Arrival::Gap;
+        }
+        self.content.replica_mut().advance(dot.origin, dot.seq);
+        self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());
+        Arrival::InOrder
     }
 
     /// Applies ops, and moves the horizon over those that are not in turn.

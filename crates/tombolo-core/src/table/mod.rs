@@ -144,6 +144,12 @@ impl<S: Store> Table<S> {
 
     /// Sets the cluster time. Readers see no record that has expired by then.
     pub fn set_wall(&mut self, wall: Millis) {
+        let replica = self.content.replica();
+        let is_set_back = replica.time().since(wall) > self.limits.max_drift;
+        // Expired values may be visible again, and no change tells the watchers so (rule 9).
+        if is_set_back && replica.needs_sweep() && !self.is_strict {
+            self.content.feed_mut().reset();
+        }
         self.content.replica_mut().set_time(wall);
     }
 

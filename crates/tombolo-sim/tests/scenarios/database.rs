@@ -20,6 +20,17 @@ fn a_collection_expires_although_its_deadline_passes_while_its_proposal_travels(
 }
 
 #[test]
+fn a_transaction_in_an_altered_table_sees_its_increment_beside_an_expired_one() {
+    in_a_database(
+        "eventual",
+        "alter 0 consistency=ordered \n wait 60
+         send 0 HINCRBY k0 a 4 ; HPEXPIREAT k0 +3 FIELDS 1 a \n rest \n pass 10
+         exec 0 HINCRBY k0 a 1 ; HINCRBY k0 a 1 \n rest
+         read 0 HGET k0 a = 2",
+    );
+}
+
+#[test]
 fn a_counter_expires_with_a_string_that_was_set_beside_its_first_increment() {
     in_a_database(
         "eventual",

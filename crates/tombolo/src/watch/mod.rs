@@ -88,6 +88,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     },
     /// The watch missed changes that are no longer kept. Drop the copy that earlier events built:
     /// the whole content follows, up to the next [`Current`](WatchEvent::Current).
+    ///
+    /// Also emitted if the cluster time is set back, so that expired values may be visible again.
     Reset,
     /// The whole content has been emitted. The following events are changes.
     Current,

@@ -435,4 +435,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: " && has_members()",
         wrong: "",
     },
+    Mutant {
+        name: "data: a transaction ranks its own writes in the first epoch",
+        seeds: 0,
+        file: "commit.rs",
+        right: "self.table.epoch()",
+        wrong: "0",
+    },
 ];

@@ -199,4 +199,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "if missing == 0 {",
         wrong: "if false {",
     },
+    Mutant {
+        name: "9: a watcher goes on after the time was set back",
+        seeds: 0,
+        file: "table/mod.rs",
+        right: "is_set_back && replica.needs_sweep()",
+        wrong: "false",
+    },
+    Mutant {
+        name: "3: an op that an attachment has overtaken is not seen",
+        seeds: 0,
+        file: "table/arrivals.rs",
+        right: "if dot.seq - seen > 1 {",
+        wrong: "if true {",
+    },
 ];
