@@ -62,6 +62,13 @@ fn the_upkeep_finds_the_members_of_an_earlier_collection() {
     assert!(failure.is_none(), "{failure:?}");
 }
 
+/// A full node gets new members first, and then a smaller value that makes up for them.
+#[test]
+fn a_sync_needs_room_for_its_peak() {
+    let failure = run_seed(211_013_831_130_146, 600, false).failure;
+    assert!(failure.is_none(), "{failure:?}");
+}
+
 /// A watcher scans a table with an expired value. Then the lone node's clock is set back.
 #[test]
 fn a_watcher_gets_a_value_that_is_visible_again() {

@@ -99,7 +99,7 @@ impl Growth {
 /// The result of a survey.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Need {
-    /// Bytes by which the rest of the join would make the table grow, at least.
+    /// Bytes by which the rest of the join would make the table grow at its peak, at least.
     pub bytes: u64,
     /// True if this table holds records that the peer has not seen.
     pub has_own_records: bool,
@@ -111,6 +111,8 @@ pub struct Need {
 #[derive(Default)]
 pub(super) struct Survey {
     bytes: i64,
+    /// Bytes that the chunks after the peak of the growth free. The join needs them until then.
+    freed_late: i64,
     /// Further bytes for the structure of collections, by a hash of their keys. Each chunk is
     /// measured as if it were the only one, so only the first of a collection counts. None does if
     /// the collection has dead members, whose room the new ones may take.
@@ -158,11 +160,17 @@ impl Survey {
         keys: &[ChunkKey],
         seen: &VersionVector,
     ) {
-        self.bytes += growth(replica, keys, seen, &mut |key, bytes| {
+        let mut of_structures = 0;
+        let of_records = growth(replica, keys, seen, &mut |key, bytes| {
             if bytes > 0 {
-                self.structures.entry(xxh3_64(key)).or_insert(bytes);
+                self.structures.entry(xxh3_64(key)).or_insert_with(|| {
+                    of_structures += bytes;
+                    bytes
+                });
             }
         });
+        self.bytes += of_records;
+        self.freed_late = (self.freed_late - of_records - of_structures).max(0);
         for found in keys {
             replica.store().entries(&found.key, &mut |entry| {
                 self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
@@ -223,8 +231,9 @@ impl Survey {
     }
 
     pub(super) fn need<S: Store>(&self, replica: &Replica<S>, seen: &VersionVector) -> Need {
+        let at_end = self.bytes + self.structures.values().sum::<i64>();
         Need {
-            bytes: (self.bytes + self.structures.values().sum::<i64>()).max(0) as u64,
+            bytes: (at_end + self.freed_late).max(0) as u64,
             has_own_records: replica.origins().has_live_above(|origin| seen.reach(origin)),
             has_merged: self.has_merged,
         }

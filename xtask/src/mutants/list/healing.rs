@@ -213,4 +213,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "if dot.seq - seen > 1 {",
         wrong: "if true {",
     },
+    Mutant {
+        name: "19: a value frees its room before it is replaced",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "(at_end + self.freed_late)",
+        wrong: "at_end",
+    },
 ];
