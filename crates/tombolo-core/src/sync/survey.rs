@@ -47,7 +47,7 @@ impl MemoryUse {
     }
 
     /// Returns by how many bytes the limit is too low for a join that adds `bytes`. That is 0 if
-    /// the join ends at most a 16th above the limit.
+    /// the join goes at most a 16th above the limit.
     pub(crate) fn missing(self, bytes: u64) -> u64 {
         let fits = bytes <= self.room(2) || self.is_small(bytes);
         if fits { 0 } else { self.used.saturating_add(bytes).saturating_sub(self.limit) }

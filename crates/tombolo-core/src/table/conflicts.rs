@@ -20,7 +20,6 @@ impl<S: Store> Table<S> {
     /// Records in the ledger a value that was deleted because another key hid it from readers.
     pub fn note_hidden(&mut self, now: Millis, key: &[u8], lost: Entry) {
         let discarded = Discarded { kept: None, lost: Vec::from([lost]), by_outcome: true };
-        self.set_wall(now);
         self.content.note_discarded(now, key, discarded);
     }
 
@@ -139,7 +138,6 @@ impl<S: Store> Table<S> {
         key: &[u8],
         exclusive: &[Dot],
     ) -> Option<(Written<'_>, Option<Entry>)> {
-        self.set_wall(now);
         self.syncs.override_writes(&mut self.content, now, key, exclusive)
     }
 }

@@ -90,6 +90,8 @@ pub struct Table<S> {
     upkeep: Upkeep,
     overruns: Overruns,
     limits: Limits,
+    /// The cluster time as last set. That of the replica also follows writes, which may be ahead.
+    wall: Millis,
     is_strict: bool,
     is_ordered: bool,
     is_open: bool,
@@ -121,6 +123,7 @@ impl<S: Store> Table<S> {
             overruns: Overruns::default(),
             // The time of a log is the same on all nodes.
             limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },
+            wall: Millis(0),
             is_strict,
             is_ordered: declaration.consistency != Consistency::Eventual,
             is_open: false,
@@ -145,7 +148,8 @@ impl<S: Store> Table<S> {
     /// Sets the cluster time. Readers see no record that has expired by then.
     pub fn set_wall(&mut self, wall: Millis) {
         let replica = self.content.replica();
-        let is_set_back = replica.time().since(wall) > self.limits.max_drift;
+        let is_set_back = self.wall.since(wall) > self.limits.max_drift;
+        self.wall = wall;
         // Expired values may be visible again, and no change tells the watchers so (rule 9).
         if is_set_back && replica.needs_sweep() && !self.is_strict {
             self.content.feed_mut().reset();

@@ -116,3 +116,20 @@ fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_th
     table.take_in(PEER, &OpRef { key: b"key", entry, replaces: &[], after: &[], request: None });
     assert_eq!(table.visible(b"key", NOW), []);
 }
+
+#[test]
+fn watchers_start_over_once_if_the_time_is_set_back() {
+    let mut table = table(ME);
+    let change = || Change::Put { value: b"v", expires: Some(NOW.plus(9)), owner: None };
+    let earlier = Millis(NOW.0 - 30_000);
+    let head = table.watch();
+    table.write(earlier, b"key", change());
+    table.set_wall(earlier);
+    assert!(table.changes_since(head, 9).is_err());
+
+    // A transaction writes at the time of its stamp, which is still ahead.
+    let head = table.watch();
+    table.write(NOW, b"other", change());
+    table.set_wall(earlier);
+    assert_eq!(told(&table, head), 1);
+}
