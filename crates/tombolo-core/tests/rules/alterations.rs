@@ -131,5 +131,5 @@ fn watchers_start_over_once_if_the_time_is_set_back() {
     let head = table.watch();
     table.write(NOW, b"other", change());
     table.set_wall(earlier);
-    assert_eq!(told(&table, head), 1);
+    assert_eq!(table.changes_since(head, 9).expect("they are kept").len(), 1);
 }
