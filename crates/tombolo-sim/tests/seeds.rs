@@ -3,13 +3,15 @@
 
 use tombolo_sim::run_seed;
 
+fn passes(seed: u64) {
+    if let Some(failure) = run_seed(seed, 600, false).failure {
+        panic!("seed {seed}: {}", failure.violation);
+    }
+}
+
 #[test]
 fn the_invariants_hold_in_the_first_schedules() {
-    for seed in 1..40 {
-        if let Some(failure) = run_seed(seed, 600, false).failure {
-            panic!("seed {seed}: {}", failure.violation);
-        }
-    }
+    (1..40).for_each(passes);
 }
 
 #[test]
@@ -58,64 +60,55 @@ fn the_oracles_allow_what_the_rules_do() {
 /// A sync brings a renewed lifetime after the members that it hides, and nobody reads the key.
 #[test]
 fn the_upkeep_finds_the_members_of_an_earlier_collection() {
-    let failure = run_seed(102_744_985_883_048, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(102_744_985_883_048);
 }
 
 /// A full node gets new members first, and then a smaller value that makes up for them.
 #[test]
 fn a_sync_needs_room_for_its_peak() {
-    let failure = run_seed(211_013_831_130_146, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(211_013_831_130_146);
 }
 
 /// A watcher scans a table with an expired value. Then the lone node's clock is set back.
 #[test]
 fn a_watcher_gets_a_value_that_is_visible_again() {
-    let failure = run_seed(80_250_308_077_306, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(80_250_308_077_306);
 }
 
 /// Two nodes begin alone, each while its clock is wrong, and refuse each other's time.
 #[test]
 fn two_lone_nodes_link_once_their_clocks_are_corrected() {
-    let failure = run_seed(17_641_571_172_395, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(17_641_571_172_395);
 }
 
 /// A sync of the island has broken off, and a new node has adopted the writes that it reflects.
 #[test]
 fn an_island_with_a_part_of_the_other_one_still_yields() {
-    let failure = run_seed(7_700_000_249, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(7_700_000_249);
 }
 
 /// A follower is a rival for a moment, just when the leader syncs for its lease.
 #[test]
 fn the_sync_of_a_rival_is_repeated_later() {
-    let failure = run_seed(7_700_046_650, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(7_700_046_650);
 }
 
 /// A hold for memory begins and ends while older ops are still queued on the link.
 #[test]
 fn an_op_that_an_attachment_has_overtaken_counts_as_seen() {
-    let failure = run_seed(80_250_308_077_168, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(80_250_308_077_168);
 }
 
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {
-    let failure = run_seed(158_338_516_450_338, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(158_338_516_450_338);
 }
 
 /// A field is set beside an expired sum, which was written after the alteration.
 #[test]
 fn a_transaction_reads_its_own_writes_in_an_altered_table() {
-    let failure = run_seed(80_250_308_079_552, 600, false).failure;
-    assert!(failure.is_none(), "{failure:?}");
+    passes(80_250_308_079_552);
 }
 
 #[test]

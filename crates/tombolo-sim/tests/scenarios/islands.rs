@@ -392,20 +392,47 @@ fn nodes_without_writes_that_join_different_islands_part_until_an_approval() {
 
 #[test]
 fn a_new_node_with_a_part_of_one_island_neither_opens_nor_joins_another() {
-    scenario(
-        3,
-        "declare policy=ignore
-         cut 0 1 \n cut 1 2 \n start 0 1 \n wait 60
-         put 0 a left \n put 0 b left \n put 1 c right
-         start 2 \n link 0 2
-         come 2 0 receiving
-         cut 0 2 \n unlink 0 2 \n heal 1 2 \n link 1 2
-         wait 500
-         shut 2 \n expect 1 a - \n expect 1 b -
-         heal 0 2 \n wait 500
-         open 2 \n expect 2 b left \n expect 2 c -
-         whole",
-    );
+    for way_out in [
+        "heal 0 2 \n wait 500 \n expect 2 b left \n expect 2 c -",
+        "approve 2 \n wait 500 \n expect 2 c right",
+        "crash 0 \n down 2 0 \n forget 2 0 \n wait 2000",
+    ] {
+        let story = format!(
+            "declare policy=ignore
+             cut 0 1 \n cut 1 2 \n start 0 1 \n wait 60
+             put 0 a left \n put 0 b left \n put 1 c right
+             start 2 \n link 0 2
+             come 2 0 receiving
+             cut 0 2 \n unlink 0 2 \n heal 1 2 \n link 1 2
+             wait 500
+             shut 2 \n expect 1 a - \n expect 1 b -
+             {way_out}
+             open 2
+             whole"
+        );
+        scenario(3, &story);
+    }
+}
+
+/// What node 2 has adopted is not on its disk. It meets the other island first when it is back.
+#[test]
+fn a_node_that_restarts_while_it_takes_a_side_connects_no_islands() {
+    for moment in ["", "come 2 0 receiving", "wait 100"] {
+        for restart in ["reload 2", "crash 2 \n restart 2"] {
+            let story = format!(
+                "declare policy=ignore \n start all \n link all \n wait 100
+                 put 0 old one \n wait 60
+                 cut 0 1 \n cut 0 2 \n cut 1 2 \n unlink 0 1 \n unlink 0 2 \n unlink 1 2 \n wait 40
+                 put 0 a left \n put 0 b left \n put 1 c right
+                 heal 0 2 \n link 0 2 \n {moment}
+                 cut 0 2 \n {restart} \n heal 1 2 \n link 1 2 \n wait 500
+                 heal 0 2 \n heal 0 1 \n wait 1000
+                 open 2 \n held 0 1 \n expect 1 a - \n expect 1 b - \n expect 0 c -
+                 whole"
+            );
+            scenario(3, &story);
+        }
+    }
 }
 
 /// Node 2 wins for its island, and joins node 0 long before node 3 hears of that.
