@@ -99,6 +99,12 @@ fn an_op_that_an_attachment_has_overtaken_counts_as_seen() {
     passes(80_250_308_077_168);
 }
 
+/// The peer trims a stream between two surveys of a node that is far above its limit.
+#[test]
+fn a_join_stays_checked_while_pruning_makes_progress() {
+    passes(190_443_044_426_146);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -220,4 +220,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "(at_end + self.freed_late)",
         wrong: "at_end",
     },
+    Mutant {
+        name: "19: a join is forced although more can be pruned",
+        seeds: 0,
+        file: "node/machine/memory.rs",
+        right: "(!is_stuck || need.can_prune)",
+        wrong: "!is_stuck",
+    },
 ];

@@ -19,7 +19,7 @@ impl<T: Tables> Node<T> {
         let is_held = self.holds.has(peer, id);
         let admission = match cache.filter(is_open) {
             Some(cache) if !is_stuck => Some(Admission::Evicting(cache)),
-            _ if missing == 0 && !is_stuck => Some(Admission::Pruned),
+            _ if missing == 0 && (!is_stuck || need.can_prune) => Some(Admission::Pruned),
             _ if missing == 0 || memory.is_some_and(|it| !it.may_hold) => Some(Admission::Forced),
             _ => None,
         };
