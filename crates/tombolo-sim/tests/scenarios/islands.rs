@@ -435,23 +435,26 @@ fn a_node_that_restarts_while_it_takes_a_side_connects_no_islands() {
     }
 }
 
-/// Node 2 wins for its island, and joins node 0 long before node 3 hears of that.
+/// Node 2 wins for its island, and joins node 0 before node 3 does, whose client keeps writing.
 #[test]
 fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
-    scenario(
-        4,
-        "declare policy=yield_island \n start all \n link all \n wait 100
-         cut 0 2 \n cut 0 3 \n cut 1 2 \n cut 1 3 \n wait 40
-         put 0 a left \n put 0 l left \n put 3 a right \n put 3 r right \n wait 40
-         heal 0 3 \n link 0 3 \n wait 900
-         heal 0 2 \n link 0 2 \n wait 700
-         hold 2 3 control 300 \n hold 0 3 control 300 \n hold 3 0 control 300
-         wait 40 \n put 3 later right
-         wait 40 \n put 3 last right
-         whole
-         expect 0 a right \n expect 0 r right \n expect 0 l -
-         expect 0 later right \n expect 0 last right",
-    );
+    let writes: String = (0..30).map(|it| format!("put 3 k{it} right \n wait 10 \n")).collect();
+    let kept: String = (0..30).map(|it| format!("expect 0 k{it} right \n")).collect();
+    for pause in (0..200).step_by(40) {
+        let story = format!(
+            "declare policy=yield_island \n start all \n link all \n wait 100
+             cut 0 2 \n cut 0 3 \n cut 1 2 \n cut 1 3 \n wait 40
+             put 0 a left \n put 0 l left \n put 3 a right \n put 3 r right \n wait 40
+             heal 0 2 \n link 0 2 \n heal 0 3 \n link 0 3
+             heal 1 2 \n link 1 2 \n heal 1 3 \n link 1 3
+             wait {pause}
+             {writes}
+             whole
+             expect 0 a right \n expect 0 r right \n expect 0 l -
+             {kept}"
+        );
+        scenario(4, &story);
+    }
 }
 
 /// The middle node gets the writes of both ends at second hand, and each neighbour lags.
