@@ -10,7 +10,7 @@ use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::time::Millis;
 use alloc::boxed::Box;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::mem;
@@ -24,6 +24,8 @@ pub struct Early {
     senders: BTreeSet<Incarnation>,
     /// The peers whose ops have stopped waiting, and were not acknowledged since.
     unacknowledged: BTreeSet<Incarnation>,
+    /// The ops that a pause has dropped, by the peer that sent them. Its next op follows them.
+    dropped: BTreeMap<Incarnation, VersionVector>,
 }
 
 /// One op, or the ops of one batch.
@@ -160,7 +162,32 @@ impl Early {
     pub fn forget(&mut self, peer: Incarnation) {
         self.frames.retain(|frame| frame.from != peer);
         self.senders.remove(&peer);
+        self.dropped.remove(&peer);
         self.bytes = self.frames.iter().map(|frame| frame.bytes).sum();
+    }
+
+    /// Drops all ops, although their links stay.
+    pub fn drop_all(&mut self) {
+        let before = mem::take(self);
+        self.dropped.clone_from(&before.dropped);
+        before.iter().for_each(|(from, dot)| self.note_dropped(from, dot));
+    }
+
+    /// Notes that the op `dot`, which `peer` has sent, was not taken in.
+    pub fn note_dropped(&mut self, peer: Incarnation, dot: Dot) {
+        self.dropped.entry(peer).or_default().raise(dot.origin, dot.seq);
+    }
+
+    /// Returns true if [`Early::take_dropped`] has something for `peer`.
+    #[inline]
+    pub fn has_dropped(&self, peer: Incarnation) -> bool {
+        self.dropped.contains_key(&peer)
+    }
+
+    /// Takes the last dropped op of each origin, among those that `peer` has sent.
+    pub fn take_dropped(&mut self, peer: Incarnation) -> Vec<Dot> {
+        let dropped = self.dropped.remove(&peer).unwrap_or_default();
+        dropped.iter().map(|(origin, seq)| Dot { origin, seq }).collect()
     }
 }
 

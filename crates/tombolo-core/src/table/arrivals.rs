@@ -51,7 +51,12 @@ impl<S: Store> Table<S> {
     #[inline]
     fn divert(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<Arrival> {
         if self.paused {
+            ops.iter().for_each(|op| self.early.note_dropped(from, op.entry.dot));
             return Some(Arrival::Paused);
+        }
+        let dot = ops.first()?.entry.dot;
+        if self.early.has_dropped(from) && dot.seq > self.seen_of(dot.origin) {
+            return self.divert_after_pause(from, ops);
         }
         // The ops that a leader passes on are ordered with its own by nothing but the link.
         if is_in_turn(ops.first()?, |origin| self.seen_of(origin)) && !self.early.has_from(from) {
@@ -59,6 +64,16 @@ impl<S: Store> Table<S> {
         }
         self.take_in_early(from, ops);
         Some(Arrival::Gap)
+    }
+
+    /// Makes the first new ops of a link follow those that the pause has dropped. If these were
+    /// passed on for other origins, no gap in the sequence numbers shows that they are missing.
+    #[cold]
+    fn divert_after_pause(&mut self, from: Incarnation, ops: &[OpRef<'_>]) -> Option<Arrival> {
+        let after = [ops[0].after, self.early.take_dropped(from).as_slice()].concat();
+        let mut ops = ops.to_vec();
+        ops[0].after = &after;
+        self.divert(from, &ops)
     }
 
     /// Makes ops wait for the writes that they follow. Without room, applies them and all others.

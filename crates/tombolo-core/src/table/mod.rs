@@ -201,7 +201,7 @@ impl<S: Store> Table<S> {
         self.paused = !self.is_strict;
         // Abandon open syncs, because their final phase would remove records and advance `seen`.
         self.syncs.abandon_all();
-        self.early = Early::default();
+        self.early.drop_all();
     }
 
     /// Ends a pause. The caller must then request a sync from each peer.

@@ -255,6 +255,33 @@ fn exec_fails_only_for_its_own_key_also_after_a_sync() {
 }
 
 #[test]
+fn a_write_of_the_leader_waits_for_the_far_write_that_a_pause_has_dropped() {
+    scenario(
+        3,
+        "database consistency=zonal
+         sites 2
+         one-step 100000
+         start all
+         wait 60
+         link all
+         wait 300
+         send 0 SET k3 warm
+         rest
+         pause 2
+         send 1 SET k0 dropped
+         deliver 1 0 ops 9
+         deliver 0 2 ops 9
+         unpause 2
+         send 0 SET k1 waits
+         deliver 0 2 ops 9
+         read 2 EXISTS k0 k1 = 0
+         wait 100
+         read 2 EXISTS k0 k1 = 2
+         whole",
+    );
+}
+
+#[test]
 fn a_far_write_does_not_overtake_a_write_of_the_leader_that_waits() {
     scenario(
         6,

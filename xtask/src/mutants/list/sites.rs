@@ -122,4 +122,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "behind.min(linked)",
         wrong: "behind",
     },
+    Mutant {
+        name: "21: a pause drops far ops unnoticed",
+        seeds: 0,
+        file: "table/arrivals.rs",
+        right: "self.early.has_dropped(from)",
+        wrong: "false",
+    },
 ];
