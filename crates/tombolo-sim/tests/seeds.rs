@@ -87,6 +87,12 @@ fn an_island_with_a_part_of_the_other_one_still_yields() {
     passes(7_700_000_249);
 }
 
+/// The source of a new node crashes, and the other island has only its earlier writes.
+#[test]
+fn a_new_node_whose_source_has_ended_does_not_wait_for_a_held_peer() {
+    passes(110_677_691_741_595);
+}
+
 /// A follower is a rival for a moment, just when the leader syncs for its lease.
 #[test]
 fn the_sync_of_a_rival_is_repeated_later() {

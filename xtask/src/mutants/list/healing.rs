@@ -227,4 +227,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "(!is_stuck || need.can_prune)",
         wrong: "!is_stuck",
     },
+    Mutant {
+        name: "hold: a new node waits for a source that has ended",
+        seeds: 0,
+        file: "node/hold/adoption.rs",
+        right: "if self.is_stranded(id) {",
+        wrong: "if false {",
+    },
 ];

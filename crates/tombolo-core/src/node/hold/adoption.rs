@@ -157,6 +157,27 @@ impl<T: Tables> Holding<'_, T> {
         rivals
     }
 
+    /// Returns true if a closed table has lost its source for good: no member can return, and no
+    /// held peer can go on with the filling.
+    fn is_stranded(&self, id: TableId) -> bool {
+        let (cx, long) = (&*self.cx, 3 * self.cx.settings.sync_interval);
+        // The reports on a new link may still be on their way.
+        let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
+        let fits = |peer| {
+            cx.catalog[id].fragments.iter().all(|&id| {
+                let seen = self.reported(peer, id).unwrap_or_default();
+                self.includes_adopted(id, &seen)
+                    && self.holds.get(peer, id).is_none_or(|held| seen.includes(&held.mine))
+            })
+        };
+        let mut members = cx.members.others().map(|known| known.member.id.incarnation());
+        !cx.catalog[id].writable
+            && !self.is_filling(id)
+            && self.holds.peers(id).any(|peer| self.holds.is_apart(peer, id))
+            && !self.holds.peers(id).any(fits)
+            && members.all(|member| is_met(member) || cx.members.has_ended(member))
+    }
+
     /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.
     fn trim_adopted(&mut self, id: TableId) {
         let Some(adopted) = self.holds.adopted.get(&id) else { return };
@@ -165,6 +186,10 @@ impl<T: Tables> Holding<'_, T> {
             return;
         }
         let (seen, mut coming) = self.cx.catalog.with(id, |table| (table.seen(), table.ahead()));
+        // Catching up may wait for a held peer, so the hold must not wait for the horizon.
+        if self.is_stranded(id) {
+            coming = VersionVector::default();
+        }
         coming.join(&seen);
         sources().filter_map(|peer| self.reported(peer, id)).for_each(|it| coming.join(&it));
         let kept = adopted.iter().map(|(origin, seq)| (origin, seq.min(coming.reach(origin))));
