@@ -111,6 +111,12 @@ fn a_join_stays_checked_while_pruning_makes_progress() {
     passes(190_443_044_426_146);
 }
 
+/// A third peer brings a lifetime, after the survey has measured its successor.
+#[test]
+fn pruning_spares_a_record_that_arrives_during_the_survey() {
+    passes(110_677_691_745_208);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -268,6 +268,12 @@ impl Origins {
         self.known.iter().any(|(origin, known)| !known.live.above(reach(*origin)).is_empty())
     }
 
+    /// A copy of the live dots of all origins.
+    pub fn all_live(&self) -> Dots {
+        let all = self.known.iter().map(|(origin, it)| (*origin, it.live.to_set()));
+        all.filter(|(_, live)| !live.is_empty()).collect()
+    }
+
     /// Number of live dots of `origin`.
     pub fn live_count(&self, origin: Incarnation) -> u64 {
         self.known(origin).map_or(0, |known| known.live.len())

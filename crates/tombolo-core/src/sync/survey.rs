@@ -122,6 +122,9 @@ pub(super) struct Survey {
     /// The events of the keys that the response has new entries for. They must stay until these
     /// arrive.
     spared: Dots,
+    /// The dots that were live at the first chunk. All others stay too: another peer may have
+    /// brought them after the chunk of their key.
+    present: Option<Dots>,
     /// All writes that the response may reflect.
     horizon: VersionVector,
     has_merged: bool,
@@ -172,6 +175,7 @@ impl Survey {
         keys: &[ChunkKey],
         seen: &VersionVector,
     ) {
+        self.present.get_or_insert_with(|| replica.origins().all_live());
         let mut of_structures = 0;
         let of_records = growth(replica, keys, seen, &mut |key, bytes| {
             if bytes > 0 {
@@ -217,7 +221,9 @@ impl Survey {
             }
             return goes_on;
         };
-        let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared));
+        let present = self.present.as_ref();
+        let is_late = |dead: &Dead| present.is_some_and(|dots| !dead.dot.is_in(dots));
+        let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared) && !is_late(dead));
         if self.pass == Pass::Counting {
             // A record that the responder has only reclaimed may stay here.
             let goes = |dead: &Dead| {

@@ -234,4 +234,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "if self.is_stranded(id) {",
         wrong: "if false {",
     },
+    Mutant {
+        name: "19: a record that came after its chunk is pruned",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "!is_late(dead)",
+        wrong: "true",
+    },
 ];
