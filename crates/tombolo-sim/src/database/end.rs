@@ -5,7 +5,7 @@ use crate::store::SimStore;
 use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, Store};
+use tombolo_core::{Consistency, Store, Sweep};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -95,6 +95,10 @@ impl World {
         let time = self.clients.latest;
         let shown = self.shown_at(process, time).content;
         let streams = self.streams_at(process, time).keys;
+        // A lone node that knows no member's clock leaves expired values in place (rule 9).
+        let is_alone = self.alive().len() == 1 && !is_due;
+        let may_sweep = self.procs[process].node.may_sweep(self.steady());
+        let me = self.procs[process].incarnation;
         let mut left = Vec::new();
         let mut elements: BTreeMap<String, usize> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {
@@ -109,6 +113,14 @@ impl World {
                     && !t.origins().covers_all(&t.store().reach_of(record));
                 let awaits = || awaits_members || self.may_await(process, t.store(), subject.key);
                 if may_stay || !is_due && awaits() || streams.contains_key(&key) {
+                    return;
+                }
+                let is_spared = match may_sweep {
+                    Sweep::Nothing => true,
+                    Sweep::Own => entry.dot.origin != me,
+                    Sweep::All => false,
+                };
+                if is_alone && is_spared && entry.expires.is_some_and(|at| at.0 <= time) {
                     return;
                 }
                 let mut is_left = entry.value.is_some_and(|it| !is_needed(subject, it, item, time));
