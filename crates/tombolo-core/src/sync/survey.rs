@@ -146,9 +146,9 @@ enum Pass {
 impl Pass {
     /// Returns true if this pass of the pruning removes `dead`.
     fn removes<S: Store>(self, replica: &Replica<S>, dead: &Dead) -> bool {
-        let (store, time) = (replica.store(), replica.time());
+        let store = replica.store();
         !store.may_hide_others(&dead.key)
-            || self == Pass::PruningLifetimes && !store.hides_members(&dead.key, time)
+            || self == Pass::PruningLifetimes && !store.hides_members(&dead.key, replica.time())
     }
 }
 

@@ -414,7 +414,7 @@ fn a_new_node_with_a_part_of_one_island_neither_opens_nor_joins_another() {
     }
 }
 
-/// What node 2 has adopted is not on its disk. It meets the other island first when it is back.
+/// Node 2 does not save which side it has taken. It meets the other island first when it is back.
 #[test]
 fn a_node_that_restarts_while_it_takes_a_side_connects_no_islands() {
     for moment in ["", "come 2 0 receiving", "wait 100"] {

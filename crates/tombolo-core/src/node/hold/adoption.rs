@@ -160,7 +160,8 @@ impl<T: Tables> Holding<'_, T> {
     /// Returns true if a closed table has lost its source for good: no member can return, and no
     /// held peer can go on with the filling.
     fn is_stranded(&self, id: TableId) -> bool {
-        let (cx, long) = (&*self.cx, 3 * self.cx.settings.sync_interval);
+        let cx = &*self.cx;
+        let long = 3 * cx.settings.sync_interval;
         // The reports on a new link may still be on their way.
         let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
         let fits = |peer| {
