@@ -118,6 +118,12 @@ fn pruning_spares_a_record_that_arrives_during_the_survey() {
     passes(110_677_691_745_208);
 }
 
+/// One site shortens an expiry within its millisecond, while another adds a member.
+#[test]
+fn a_repeated_lifetime_does_not_undo_its_successor() {
+    passes(155_446_587_985_208);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

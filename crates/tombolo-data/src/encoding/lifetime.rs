@@ -6,6 +6,9 @@
 use super::{Bytes, PartKey, Role, at_distance, distance, take_number};
 use tombolo_core::{Dot, Millis, Original, Store};
 
+/// Milliseconds by which a version may be ahead of its command.
+const MAX_LEAD: u64 = 16;
+
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Lifetime {
@@ -122,7 +125,12 @@ impl Lifetime {
     /// hidden, even if the new deadline is later.
     pub fn renewed(self, now: Millis, deadline: Option<Millis>) -> Lifetime {
         let deadline = deadline.unwrap_or(Lifetime::NEVER);
-        Lifetime { version: now, deadline, floor: self.cutoff(now) }
+        // Another node may repeat this lifetime meanwhile, so the new one must not rank below it.
+        let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
+        // A version stays before its deadline, or `has_ended` would miss the end.
+        let is_near = least <= now.0.saturating_add(MAX_LEAD) && least < deadline.0;
+        let version = if is_near { now.max(Millis(least)) } else { now };
+        Lifetime { version, deadline, floor: self.cutoff(now) }
     }
 
     /// The lifetime after its deadline has passed. The version is kept, so that a renewal made on
@@ -152,6 +160,14 @@ mod tests {
         let renewed = first.renewed(Millis(50), Some(Millis(3_000)));
         assert!(renewed > first.ended() && first.ended() > first);
         assert_eq!(renewed.cutoff(Millis(100)), Millis(0));
+    }
+
+    #[test]
+    fn changes_within_a_millisecond_keep_their_order() {
+        let first = Lifetime::default().renewed(Millis(10), Some(Millis(60)));
+        let shorter = first.renewed(Millis(10), Some(Millis(30)));
+        let longer = shorter.renewed(Millis(10), Some(Millis(40)));
+        assert!(first < shorter && shorter < longer);
     }
 
     #[test]

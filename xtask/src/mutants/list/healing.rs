@@ -241,4 +241,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "!is_late(dead)",
         wrong: "true",
     },
+    Mutant {
+        name: "18: a repetition undoes an expiry of the same millisecond",
+        seeds: 0,
+        file: "encoding/lifetime.rs",
+        right: "u64::from(deadline < self.deadline)",
+        wrong: "0",
+    },
 ];
