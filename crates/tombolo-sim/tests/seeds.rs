@@ -124,6 +124,12 @@ fn a_repeated_lifetime_does_not_undo_its_successor() {
     passes(155_446_587_985_208);
 }
 
+/// A tree turns into a page during a survey, and the next join would make it a tree again.
+#[test]
+fn a_join_stays_checked_if_memory_was_freed_during_its_survey() {
+    passes(155_446_587_992_204);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

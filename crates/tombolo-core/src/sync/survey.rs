@@ -105,8 +105,6 @@ pub struct Need {
     pub has_own_records: bool,
     /// True if the join had merged a part of the response before the memory was full.
     pub has_merged: bool,
-    /// True if pruning is certain to remove a record.
-    pub can_prune: bool,
 }
 
 /// A sync response that is being measured.
@@ -128,7 +126,6 @@ pub(super) struct Survey {
     /// All writes that the response may reflect.
     horizon: VersionVector,
     has_merged: bool,
-    can_prune: bool,
     pass: Pass,
 }
 
@@ -141,15 +138,6 @@ enum Pass {
     Pruning,
     /// Removes the lifetimes that hide nothing any more.
     PruningLifetimes,
-}
-
-impl Pass {
-    /// Returns true if this pass of the pruning removes `dead`.
-    fn removes<S: Store>(self, replica: &Replica<S>, dead: &Dead) -> bool {
-        let store = replica.store();
-        !store.may_hide_others(&dead.key)
-            || self == Pass::PruningLifetimes && !store.hides_members(&dead.key, replica.time())
-    }
 }
 
 impl Survey {
@@ -225,12 +213,6 @@ impl Survey {
         let is_late = |dead: &Dead| present.is_some_and(|dots| !dead.dot.is_in(dots));
         let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared) && !is_late(dead));
         if self.pass == Pass::Counting {
-            // A record that the responder has only reclaimed may stay here.
-            let goes = |dead: &Dead| {
-                !dead.dot.is_in(&removals.end().reclaimed)
-                    && Pass::PruningLifetimes.removes(content.replica(), dead)
-            };
-            self.can_prune = self.can_prune || found.clone().any(goes);
             let removal = |dead| {
                 let Dead { key, dot, .. }: &Dead = dead;
                 Replacement { key, gone: vec![*dot], new: Vec::new() }
@@ -241,7 +223,11 @@ impl Survey {
             return true;
         }
         for dead in found {
-            if self.pass.removes(content.replica(), dead) {
+            let store = content.replica().store();
+            let time = content.replica().time();
+            let is_free = !store.may_hide_others(&dead.key)
+                || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
+            if is_free {
                 // The table may have stopped catching up meanwhile.
                 content.replica_mut().run_ahead(self.horizon.iter());
                 join::remove(content, dead, seen, removals.end());
@@ -256,7 +242,6 @@ impl Survey {
             bytes: (at_end + self.freed_late).max(0) as u64,
             has_own_records: replica.origins().has_live_above(|origin| seen.reach(origin)),
             has_merged: self.has_merged,
-            can_prune: self.can_prune,
         }
     }
 }

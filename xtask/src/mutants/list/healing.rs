@@ -221,11 +221,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "at_end",
     },
     Mutant {
-        name: "19: a join is forced although more can be pruned",
+        name: "19: a join is forced after its first stall",
         seeds: 0,
         file: "node/machine/memory.rs",
-        right: "(!is_stuck || need.can_prune)",
-        wrong: "!is_stuck",
+        right: "stalls < MOST_STALLS",
+        wrong: "stalls < 1",
     },
     Mutant {
         name: "hold: a new node waits for a source that has ended",

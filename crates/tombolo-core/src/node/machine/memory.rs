@@ -7,19 +7,27 @@ use crate::node::replication::Admission;
 use crate::sync::Need;
 use crate::time::Millis;
 
+/// Number of admitted joins in a row that may merge nothing, before one that fits is forced. One is
+/// too few: a write on either side can make a survey disagree with the join before it.
+const MOST_STALLS: u8 = 3;
+
 impl<T: Tables> Node<T> {
     /// Lets the join with `peer` go on, or holds the peer apart, now that its `need` is known.
     pub(super) fn on_surveyed(&mut self, now: Millis, peer: Incarnation, id: TableId, need: Need) {
         let memory = self.cx.catalog.host().memory();
         let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
-        let is_stuck = self.replication[id].admission(peer).is_some() && !need.has_merged;
+        let stalls = match self.replication[id].admission(peer).filter(|_| !need.has_merged) {
+            Some(Admission::Pruned { stalls }) => stalls + 1,
+            Some(_) => 1,
+            None => 0,
+        };
         // If the peer has all that is here, it has made the room already, or the limits differ.
         let cache = need.has_own_records.then(|| self.cache_for(id, missing)).flatten();
         let is_open = |cache: &TableId| self.cx.catalog[*cache].writable;
         let is_held = self.holds.has(peer, id);
         let admission = match cache.filter(is_open) {
-            Some(cache) if !is_stuck => Some(Admission::Evicting(cache)),
-            _ if missing == 0 && (!is_stuck || need.can_prune) => Some(Admission::Pruned),
+            Some(cache) if stalls == 0 => Some(Admission::Evicting(cache)),
+            _ if missing == 0 && stalls < MOST_STALLS => Some(Admission::Pruned { stalls }),
             _ if missing == 0 || memory.is_some_and(|it| !it.may_hold) => Some(Admission::Forced),
             _ => None,
         };

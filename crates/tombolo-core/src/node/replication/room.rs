@@ -12,8 +12,8 @@ use crate::time::Millis;
 /// The terms of a join that did not fit into the memory at first (rule 19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::node) enum Admission {
-    /// It fits without the dead records.
-    Pruned,
+    /// It fits without the dead records. The last `stalls` admitted joins have merged nothing.
+    Pruned { stalls: u8 },
     /// This table evicts keys for it.
     Evicting(TableId),
     /// It is merged whatever it takes.
