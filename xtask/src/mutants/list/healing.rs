@@ -242,7 +242,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true",
     },
     Mutant {
-        name: "18: a repetition undoes an expiry of the same millisecond",
+        name: "data: a repetition undoes an expiry of the same millisecond",
         seeds: 0,
         file: "encoding/lifetime.rs",
         right: "u64::from(deadline < self.deadline)",
