@@ -214,7 +214,10 @@ impl World {
             return;
         }
         let now = self.local(process);
-        self.procs[process].looked.get_or_insert(now);
+        // The upkeep of a paused table does not look at the members.
+        if self.procs[process].look(table, |t| t.is_paused()) == Some(false) {
+            self.procs[process].looked.get_or_insert(now);
+        }
         for step in 0..steps {
             assert!(step < UPKEEP_STEPS, "the upkeep never ends");
             let done = self.with_writer(process, table, (Cause::Upkeep, None), |it| it.upkeep());
