@@ -52,6 +52,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (203_696_996_850_832, "one member turns a collection into a tree, beyond the limit"),
         (110_677_691_751_620, "a lone node knows no clock of a member, and keeps an expired value"),
         (233_502_066_331_116, "a paused table notices the absence of a member late"),
+        (204_089_527_253_456, "a renewal carries a concurrent value into a later epoch"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;
