@@ -193,6 +193,10 @@ impl Visit<'_, '_, '_> {
             let is_reset = shown == Some(true);
             let stays = match shown {
                 Some(true) => !is_stable && self.waits(is_written_elsewhere(part, knowledge), fits),
+                // A hidden sum shows again if its writer has extended it, and then needs its reset.
+                Some(false) if !is_stable && knowledge.has_reset(part) => {
+                    self.waits(is_known || is_written_elsewhere(part, knowledge), fits)
+                }
                 Some(false) => {
                     has_expired && (!is_stable || is_end_awaited) && self.waits(is_known, fits)
                 }

@@ -115,6 +115,15 @@ impl<'k> Knowledge<'k> {
         values > 1
     }
 
+    /// Returns true if one of the concurrent values of `part` is a reset.
+    pub(crate) fn has_reset(&self, part: PartKey<'_>) -> bool {
+        let mut any = false;
+        self.store.entries(&part.to_bytes(), &mut |entry| {
+            any |= entry.value.is_some_and(|value| part.is_reset(value));
+        });
+        any
+    }
+
     /// Returns the bytes of a record's key and values.
     pub(crate) fn size(&self, record: &[u8]) -> usize {
         let mut size = record.len();

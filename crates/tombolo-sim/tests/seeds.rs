@@ -132,6 +132,12 @@ fn a_join_stays_checked_if_memory_was_freed_during_its_survey() {
     passes(155_446_587_992_204);
 }
 
+/// An expiry hides a sum and its reset, while another site extends that sum.
+#[test]
+fn a_hidden_reset_stays_until_it_is_stable() {
+    passes(204_089_527_252_460);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -442,4 +442,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "self.table.epoch()",
         wrong: "0",
     },
+    Mutant {
+        name: "data: a hidden sum takes its reset along",
+        seeds: 0,
+        file: "leftovers.rs",
+        right: "knowledge.has_reset(part)",
+        wrong: "false",
+    },
 ];
