@@ -405,11 +405,13 @@ impl<S: Store> Content<S> {
         owner: Option<Incarnation>,
     ) -> Written<'_> {
         let (value, expires) = resolved.value();
-        let original = match resolved {
-            Resolved::Amend { sibling, .. } => Some(sibling.as_ref().original()),
-            _ => None,
+        let (epoch, original) = match resolved {
+            Resolved::Amend { sibling, .. } => {
+                (sibling.mark.epoch, Some(sibling.as_ref().original()))
+            }
+            _ => (self.replica.epoch(), None),
         };
-        let mark = Mark { owner, original, ..Mark::default() };
+        let mark = Mark { epoch, owner, original, ..Mark::default() };
         let event = self.replica.write_outcome(now, key, dots, value, expires, mark);
         self.follow(key);
         self.replica.written(&event)
@@ -417,9 +419,10 @@ impl<S: Store> Content<S> {
 
     /// Deletes the next renewals whose value was deleted, and returns their key.
     pub fn delete_overtaken(&mut self, now: Millis) -> Option<(Box<[u8]>, Written<'_>)> {
-        let Overtaken { key, original, dots } = self.renewals.take_overtaken(&self.replica)?;
+        let Overtaken { key, original, epoch, dots } =
+            self.renewals.take_overtaken(&self.replica)?;
         // The renewal may have been renewed in turn, so this delete is remembered as well.
-        let mark = Mark { original: Some(original), ..Mark::default() };
+        let mark = Mark { epoch, original: Some(original), ..Mark::default() };
         let event = self.replica.write_outcome(now, &key, dots, None, None, mark);
         self.follow_event(&key, &event);
         Some((key, self.replica.written(&event)))

@@ -13,7 +13,8 @@ pub const MAX_RECORD: usize = 64 << 20;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Mark {
     /// The epoch of the table's declaration at the time of the write. The rules of that epoch apply
-    /// to the event on every node, whenever the event arrives there.
+    /// to the event on every node, whenever the event arrives there. A renewal keeps the epoch of
+    /// its value.
     pub epoch: u8,
     /// True if the write is the outcome of a conflict. Siblings that are all outcomes are not
     /// resolved again (rule 8).

@@ -48,6 +48,8 @@ pub struct Overtaken {
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: Original,
+    /// The epoch of the renewals, which their delete takes too.
+    pub epoch: u8,
     /// The dots of the renewals.
     pub dots: Vec<Dot>,
 }
@@ -63,7 +65,7 @@ impl Renewals {
             Some(_) => self.newer.values.contains(&value) || self.older.values.contains(&value),
             None => {
                 self.remember(value, event.dot);
-                !replica.delta().has_emptied() && !renewals(replica, key, original).is_empty()
+                !replica.delta().has_emptied() && Overtaken::find(replica, key, original).is_some()
             }
         };
         if is_overtaken {
@@ -92,11 +94,8 @@ impl Renewals {
     pub fn take_overtaken<S: Store>(&mut self, replica: &Replica<S>) -> Option<Overtaken> {
         loop {
             let (key, original) = self.overtaken.pop_first()?;
-            let dots = renewals(replica, &key, original);
-            // Skip tables that were altered to keep tombstones: a tombstone could remove other
-            // values of the key.
-            if !dots.is_empty() && !replica.remembers_deletes() {
-                return Some(Overtaken { key, original, dots });
+            if let Some(overtaken) = Overtaken::find(replica, &key, original) {
+                return Some(overtaken);
             }
         }
     }
@@ -121,15 +120,21 @@ impl Renewals {
     }
 }
 
-/// Returns the renewals under `key` of the value that `original` created.
-fn renewals<S: Store>(replica: &Replica<S>, key: &[u8], original: Original) -> Vec<Dot> {
-    let mut dots = Vec::new();
-    replica.store().entries(key, &mut |entry| {
-        if entry.value.is_some() && entry.mark.original == Some(original) {
-            dots.push(entry.dot);
-        }
-    });
-    dots
+impl Overtaken {
+    /// Returns the renewals under `key` of the value that `original` created. It skips those of
+    /// epochs with tombstones, where their delete could remove other values of the key.
+    fn find<S: Store>(replica: &Replica<S>, key: &[u8], original: Original) -> Option<Overtaken> {
+        let mut dots = Vec::new();
+        let mut epoch = None;
+        replica.store().entries(key, &mut |entry| {
+            let is_renewal = entry.value.is_some() && entry.mark.original == Some(original);
+            if is_renewal && !replica.remembers_deletes_of(entry.mark.epoch) {
+                dots.push(entry.dot);
+                epoch = epoch.max(Some(entry.mark.epoch));
+            }
+        });
+        epoch.map(|epoch| Overtaken { key: key.into(), original, epoch, dots })
+    }
 }
 
 #[cfg(test)]

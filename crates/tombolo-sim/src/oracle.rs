@@ -32,6 +32,8 @@ pub struct Op {
     pub stamp: Stamp,
     /// Properties of the write: epoch, owner, original, and the outcome flag.
     pub mark: Mark,
+    /// The epoch that the writer was in. A renewal may have an earlier one in its mark.
+    pub written_in: u8,
     /// The reason for the write.
     pub cause: Cause,
     /// The process that the record belongs to (rule 10).
@@ -110,7 +112,7 @@ impl Log {
 
     /// Tests if any process has had the table as a zonal one in the epoch of `op`.
     pub fn is_zonal(&self, op: &Op) -> bool {
-        self.declared.get(&op.mark.epoch).into_iter().flatten().any(Declaration::is_zonal)
+        self.declared.get(&op.written_in).into_iter().flatten().any(Declaration::is_zonal)
     }
 
     /// Tests if a newer event may remove an older one that its writer had not seen: according to

@@ -191,10 +191,12 @@ impl World {
         truth.live.insert(done.dot, done.value.is_some());
         truth.waiting.push((done.dot.seq, linked));
         let alone = truth.opened_alone && !truth.synced;
+        let epoch = self.procs[process].node.tables().epoch(done.table);
         let op = Op {
             dot: done.dot,
             stamp: done.stamp,
             mark: done.mark,
+            written_in: epoch.expect("the writer has the table"),
             cause: done.cause,
             owner: done.owner(),
             knew: self.knew(process, done.table, &done.key, done.dot),

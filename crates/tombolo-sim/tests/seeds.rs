@@ -52,7 +52,6 @@ fn the_oracles_allow_what_the_rules_do() {
         (203_696_996_850_832, "one member turns a collection into a tree, beyond the limit"),
         (110_677_691_751_620, "a lone node knows no clock of a member, and keeps an expired value"),
         (233_502_066_331_116, "a paused table notices the absence of a member late"),
-        (204_089_527_253_456, "a renewal carries a concurrent value into a later epoch"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;
@@ -136,6 +135,12 @@ fn a_join_stays_checked_if_memory_was_freed_during_its_survey() {
 #[test]
 fn a_hidden_reset_stays_until_it_is_stable() {
     passes(204_089_527_252_460);
+}
+
+/// A member gets an expiry in an altered table, beside a write of the earlier epoch.
+#[test]
+fn a_renewal_stays_in_the_epoch_of_its_value() {
+    passes(204_089_527_253_456);
 }
 
 /// A proposal is computed while all members are linked, and committed in a split.

@@ -345,7 +345,12 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if deletes written now are kept until they are stable (rule 7).
     pub fn remembers_deletes(&self) -> bool {
-        self.precedence.removes_older(self.precedence.epoch())
+        self.remembers_deletes_of(self.epoch())
+    }
+
+    /// Returns true if the deletes of `epoch` are kept until they are stable.
+    pub(crate) fn remembers_deletes_of(&self, epoch: u8) -> bool {
+        self.precedence.removes_older(epoch)
     }
 
     /// Returns true if an event that `key` holds would remove `new` (rule 7).

@@ -62,7 +62,7 @@ impl<S: Store> Replica<S> {
         let is_plain = !self.owners.are_watched() && !self.delta.is_recording();
         let event = match change {
             Change::Put { value, expires, owner } if is_plain => {
-                let mark = Mark { owner, ..Mark::default() };
+                let mark = Mark { epoch: self.epoch(), owner, ..Mark::default() };
                 let event = self.new_event(now, Some(value), expires, mark);
                 self.take(key, |_| true, Some(event));
                 self.count(key, 0, Some(event));
@@ -98,12 +98,13 @@ impl<S: Store> Replica<S> {
         let mut has_expired = false;
         let is_visible = |entry: &EntryRef<'_>| {
             let is_visible = entry.is_visible(now);
-            newest = newest.max(is_visible.then(|| entry.original()));
+            newest = newest.max(is_visible.then(|| (entry.mark.epoch, entry.original())));
             has_expired |= !is_visible;
             is_visible
         };
         self.take(key, is_visible, None);
-        let mark = Mark { original: Some(newest?), ..Mark::default() };
+        let (_, original) = newest?;
+        let mark = Mark { epoch: self.epoch(), original: Some(original), ..Mark::default() };
         if has_expired {
             self.take(key, |_| true, None);
         }
@@ -145,10 +146,15 @@ impl<S: Store> Replica<S> {
             }
             visible |= !hidden && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
-            meant = meant.max(Some((entry.is_visible(now), entry.original())));
+            meant = meant.max(Some((entry.is_visible(now), entry.mark.epoch, entry.original())));
             delta.remove(Removed::of(key, &entry));
         });
-        let newest = meant.map(|(_, original)| original);
+        let newest = meant.map(|(.., original)| original);
+        let epoch = match (change, meant) {
+            // In a later epoch, these would rank above the writes that have replaced the value.
+            (Change::Renew { .. } | Change::Retract, Some((_, epoch, _))) => epoch,
+            _ => self.epoch(),
+        };
         let (expires, owner, original) = match change {
             Change::Put { expires, owner, .. } => (expires, owner, None),
             Change::Renew { expires, owner, original, .. } => {
@@ -165,7 +171,7 @@ impl<S: Store> Replica<S> {
             // the original.
             Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),
         };
-        let mark = Mark { owner, original, ..Mark::default() };
+        let mark = Mark { epoch, owner, original, outcome: false };
         let event = self.new_event(now, change.value(), expires, mark);
         // No need for `merge`: no event of the key has a higher stamp.
         self.substitute(key, kept, self.precedence.to_keep(event));
@@ -176,7 +182,7 @@ impl<S: Store> Replica<S> {
     }
 
     /// Writes `value`, or a delete, that replaces the siblings `dots` of `key`. `mark` supplies the
-    /// owner and the original.
+    /// epoch, the owner and the original.
     pub fn write_outcome<'v>(
         &mut self,
         now: Millis,
@@ -220,7 +226,7 @@ impl<S: Store> Replica<S> {
         self.basis.on_claim();
     }
 
-    /// Creates the next event of this process, with `mark` in the current epoch.
+    /// Creates the next event of this process.
     #[inline]
     fn new_event<'v>(
         &mut self,
@@ -240,7 +246,7 @@ impl<S: Store> Replica<S> {
         EntryRef {
             dot: Dot { origin: self.me, seq: self.last_written() + 1 },
             stamp: self.clock.next(now),
-            mark: Mark { epoch: self.precedence.epoch(), owner, ..mark },
+            mark: Mark { owner, ..mark },
             expires,
             value,
         }

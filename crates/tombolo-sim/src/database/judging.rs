@@ -239,7 +239,7 @@ impl World {
         }
         let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
         let last = stamp(dots.last());
-        let epoch = self.op(dots[0]).mark.epoch;
+        let epoch = self.op(dots[0]).written_in;
         let commit = Commit {
             times: time..=last.millis().0.max(time),
             latest: self.clients.latest,

@@ -7,7 +7,7 @@ use crate::oracle::Op;
 
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     // Compare stamps, not ranks: a renewal's rank uses the stamp of its original.
-    let order = |op: &Op| (op.mark.epoch, op.stamp, op.dot);
+    let order = |op: &Op| (op.written_in, op.stamp, op.dot);
     for other in view.log.newest_first(&op.key) {
         if order(other) > order(op) && view.has(other.dot) {
             let text = format!(

@@ -111,20 +111,6 @@ pub(super) fn knew(commits: &[Commit], by: usize, of: usize) -> Known {
 }
 
 impl Fact {
-    /// Tests if the fact surely counts as later than `other`. A renewal carries a concurrent value
-    /// into its own epoch, with the stamp that the value had (rule 9).
-    pub(super) fn outranks(&self, commits: &[Commit], other: &Fact) -> bool {
-        let mine = &commits[self.by];
-        let theirs = &commits[other.by];
-        let lifts = |by: &usize| {
-            let rank = (commits[*by].stamps.end().0, theirs.stamps.end().1);
-            rank >= *mine.stamps.start()
-                && are_concurrent(commits, self.by, other.by)
-                && other.removed_by.is_none_or(|it| knew(commits, *by, it) != Known::Wholly)
-        };
-        mine.outranks(theirs) && !other.renewed_by.iter().any(lifts)
-    }
-
     /// Tests if a removal has reached the fact on a process that `knows` these transactions.
     fn is_removed_for(&self, commits: &[Commit], knows: &[Known]) -> bool {
         let Some(by) = self.removed_by else { return false };
@@ -384,7 +370,7 @@ impl Facts {
         self.all.iter().filter(|other| counts(other)).any(|other| {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
-                && !fact.outranks(commits, other)
+                && !commits[fact.by].outranks(&commits[other.by])
                 && are_concurrent(commits, fact.by, other.by)
         })
     }

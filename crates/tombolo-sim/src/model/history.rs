@@ -265,7 +265,7 @@ fn check_member(
     let staying: Vec<&Fact> = with(Verdict::Stays).filter(|fact| amount(fact).is_none()).collect();
     let explains = |fact: &Fact| {
         let What::Value(value) = &fact.what else { return staying.is_empty() && adds_up(0) };
-        let is_latest = !staying.iter().any(|other| other.outranks(commits, fact));
+        let is_latest = !staying.iter().any(|other| commits[other.by].outranks(&commits[fact.by]));
         // Increments do not change a text.
         let fits = value.parse().map_or(*value == member.value, adds_up);
         fits && (is_latest || fact.of == Type::List)

@@ -54,6 +54,17 @@ fn a_later_renewal_on_another_island_undoes_no_delete() {
 }
 
 #[test]
+fn an_alteration_lifts_no_renewal_above_a_write() {
+    for change in ["policy=newest evict=allkeys-lru", "policy=last_writer_wins evict=allkeys-lru"] {
+        let altered = format!("wait 20 \n alter 1 {change} \n wait 20");
+        in_a_split(&format!("put 0 a new \n {altered} \n renew 1 a 90000"), "new");
+        in_a_split(&format!("del 0 a \n {altered} \n renew 1 a 90000"), "-");
+        in_a_split(&format!("put 0 a new \n {altered} \n retract 1 a"), "new");
+        in_a_split(&format!("renew 0 a 90000 \n {altered} \n retract 1 a"), "-");
+    }
+}
+
+#[test]
 fn a_delete_counts_against_renewals_after_the_end_of_its_writer() {
     in_a_split("del 0 a \n wait 20 \n crash 0 \n restart 0 \n renew 1 a 90000", "-");
 }

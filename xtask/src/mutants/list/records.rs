@@ -462,7 +462,14 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "9: a renewal names a sibling that has expired",
         seeds: 0,
         file: "replica/write.rs",
-        right: "(entry.is_visible(now), entry.original())",
-        wrong: "(true, entry.original())",
+        right: "(entry.is_visible(now), entry.mark.epoch, entry.original())",
+        wrong: "(true, entry.mark.epoch, entry.original())",
+    },
+    Mutant {
+        name: "9: a renewal ranks in the current epoch",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "Some((_, epoch, _))) => epoch,",
+        wrong: "Some((_, epoch, _))) => epoch.max(self.epoch()),",
     },
 ];
