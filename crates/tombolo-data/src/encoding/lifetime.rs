@@ -12,8 +12,9 @@ const MAX_LEAD: u64 = 16;
 /// The expiry of a collection, and the end of earlier collections under its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Lifetime {
-    /// The time of the command that set the deadline. This field comes first, because the greatest
-    /// of several concurrent lifetimes wins.
+    /// The time of the command that set the deadline, or up to 16 ms later. The lead keeps a
+    /// lifetime from ranking below the one that it replaces. This field comes first, because the
+    /// greatest of several concurrent lifetimes wins.
     pub version: Millis,
     /// Expiry time of the collection: from then on, members written before the deadline are hidden.
     /// [`Lifetime::NEVER`] if the collection does not expire.
@@ -168,6 +169,16 @@ mod tests {
         let shorter = first.renewed(Millis(10), Some(Millis(30)));
         let longer = shorter.renewed(Millis(10), Some(Millis(40)));
         assert!(first < shorter && shorter < longer);
+    }
+
+    #[test]
+    fn a_version_is_at_most_16_ms_ahead_of_its_command() {
+        let shortened = |version| {
+            let first = Lifetime::default().renewed(Millis(version), Some(Millis(900)));
+            first.renewed(Millis(100), Some(Millis(800))).version
+        };
+        assert_eq!(shortened(115), Millis(116));
+        assert_eq!(shortened(116), Millis(100));
     }
 
     #[test]
