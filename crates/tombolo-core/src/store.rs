@@ -163,6 +163,12 @@ pub trait Store {
         None
     }
 
+    /// Returns the latest reset among the entries of `key`, if `value` is a sum that its writer
+    /// may still extend.
+    fn reset_beside(&self, _key: &[u8], _value: &[u8]) -> Option<Dot> {
+        None
+    }
+
     /// Returns true if the record `lifetime` hides a member at `time`, or will at its deadline. The
     /// changes of an open batch do not count yet.
     fn hides_members(&self, _lifetime: &[u8], _time: Millis) -> bool {

@@ -193,15 +193,16 @@ impl Visit<'_, '_, '_> {
             let is_reset = shown == Some(true);
             let stays = match shown {
                 Some(true) => !is_stable && self.waits(is_written_elsewhere(part, knowledge), fits),
+                // No delete reaches a field whose own expiry has passed. The core removes it.
+                None if knowledge.is_level_15 => true,
                 // A hidden sum shows again if its writer has extended it, and then needs its reset.
-                Some(false) if !is_stable && knowledge.has_reset(part) => {
+                _ if !is_stable && knowledge.has_reset(&name) => {
                     self.waits(is_known || is_written_elsewhere(part, knowledge), fits)
                 }
                 Some(false) => {
                     has_expired && (!is_stable || is_end_awaited) && self.waits(is_known, fits)
                 }
-                // No delete reaches a field whose own expiry has passed. The core removes it.
-                None => knowledge.is_level_15,
+                None => false,
             };
             if !stays {
                 let is_deleted = is_reset || knowledge.is_level_15;

@@ -4,7 +4,7 @@
 //! shows another type. This file finds the keys to visit.
 
 use crate::absence::{Absence, Attendance, Contacts};
-use crate::encoding::PartKey;
+use crate::encoding::{PartKey, Sum};
 use crate::error::TransactionError;
 use crate::leftovers::{self, Visit, Waiting};
 use crate::records::{Collection, Due, Records};
@@ -115,13 +115,9 @@ impl<'k> Knowledge<'k> {
         values > 1
     }
 
-    /// Returns true if one of the concurrent values of `part` is a reset.
-    pub(crate) fn has_reset(&self, part: PartKey<'_>) -> bool {
-        let mut any = false;
-        self.store.entries(&part.to_bytes(), &mut |entry| {
-            any |= entry.value.is_some_and(|value| part.is_reset(value));
-        });
-        any
+    /// Returns true if one of the concurrent values of `record` is a reset.
+    pub(crate) fn has_reset(&self, record: &[u8]) -> bool {
+        Sum::latest_reset(self.store, record).is_some()
     }
 
     /// Returns the bytes of a record's key and values.

@@ -129,6 +129,10 @@ impl Store for SimStore {
         self.shipped.winner_of(lifetime)
     }
 
+    fn reset_beside(&self, key: &[u8], value: &[u8]) -> Option<Dot> {
+        self.shipped.reset_beside(key, value)
+    }
+
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {
         self.shipped.hides_members(lifetime, time)
     }

@@ -143,6 +143,12 @@ fn a_renewal_stays_in_the_epoch_of_its_value() {
     passes(204_089_527_253_456);
 }
 
+/// The sum of an ended process has a reset beside it, and waits to be folded.
+#[test]
+fn a_seal_takes_in_the_reset_beside_its_sum() {
+    passes(173_105_453_244_352);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -122,8 +122,10 @@ impl<S: Store> Replica<S> {
         let mut visible = false;
         let mut kept = 0;
         let mut meant = None;
-        let winner = match change {
+        let spared = match change {
             Change::Reclaim { .. } => self.store.winner_of(key),
+            // A reset must not expire with the increments that it has not seen.
+            Change::Renew { value, .. } => self.store.reset_beside(key, value),
             _ => None,
         };
         let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
@@ -137,7 +139,7 @@ impl<S: Store> Replica<S> {
             // Only the writes of a lease reach its grant and its term, and they see them.
             let hidden = owners.hides(entry.owner()) && LeaseId::of_keeper(entry.owner()).is_none();
             let stays = hidden || keeps_copies && is_copy_of_another(&entry);
-            if stays && !precedence.removes_unseen(entry.mark.epoch) || winner == Some(entry.dot) {
+            if stays && !precedence.removes_unseen(entry.mark.epoch) || spared == Some(entry.dot) {
                 // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
                 // remove it.
@@ -165,7 +167,7 @@ impl<S: Store> Replica<S> {
             Change::Reclaim { .. } if meant.is_none() => return None,
             Change::Retract => (None, None, newest),
             Change::Reclaim { deadline } => {
-                ((self.reclaims() && winner.is_none()).then_some(deadline), None, None)
+                ((self.reclaims() && spared.is_none()).then_some(deadline), None, None)
             }
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.

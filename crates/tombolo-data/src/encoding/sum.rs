@@ -7,9 +7,9 @@
 //!
 //! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
 
-use super::{Bytes, CollectionType, Decimal, at_distance, distance, take_number};
+use super::{Bytes, CollectionType, Decimal, PartKey, at_distance, distance, take_number};
 use std::ops::{Add, Sub};
-use tombolo_core::{EntryRef, Incarnation};
+use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 
 /// Length of the name of a sum.
 pub const SUM_NAME: usize = 24;
@@ -177,6 +177,17 @@ impl Sum {
     /// Returns true if the value of a sum's record has no increments left, and stands for a delete.
     pub fn is_reset(value: &[u8]) -> bool {
         Sum::parse(value).is_some_and(|sum| sum.total().is_none())
+    }
+
+    /// Returns the dot of the reset that has seen most, if `record` is a sum's and holds any.
+    pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
+        PartKey::parse(record).filter(|part| part.role.is_sum())?;
+        let mut latest = None;
+        store.entries(record, &mut |entry| {
+            let reset = entry.value.and_then(Sum::parse).filter(|sum| sum.total().is_none());
+            latest = latest.max(reset.map(|sum| (sum.reset.version, entry.dot)));
+        });
+        latest.map(|(_, dot)| dot)
     }
 
     /// Returns true if the value of a sum's record was sealed, and not increased since.

@@ -216,6 +216,43 @@ fn a_reset_waits_for_the_increments_of_the_other_side() {
     );
 }
 
+/// Node 1 has a reset beside a later increment of node 0, which hears of the reset only after
+/// `story`, and goes on counting.
+fn with_a_reset_on_its_way(story: &str) {
+    for verb in ["send", "propose"] {
+        let story = format!(
+            "database consistency=eventual \n leftovers 0
+             start all \n wait 60 \n link all \n wait 60
+             send 0 HINCRBY k0 a 1 \n wait 60
+             send 1 HDEL k0 a
+             send 0 HINCRBY k0 a 2 \n deliver 0 1 ops 99
+             cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+             {verb} 1 {story} \n wait 200
+             send 0 HINCRBY k0 a 4
+             heal 0 1 \n link 0 1 \n wait 200
+             read 0 HGET k0 a = 6
+             whole"
+        );
+        scenario(2, &story);
+    }
+}
+
+#[test]
+fn a_reset_outlasts_the_expiry_of_the_increments_beside_it() {
+    with_a_reset_on_its_way("HPEXPIREAT k0 +20 FIELDS 1 a");
+}
+
+#[test]
+fn a_reset_outlasts_the_hash_in_which_its_sum_was_renewed() {
+    for field_ends in [35, 9000] {
+        with_a_reset_on_its_way(&format!(
+            "HPEXPIREAT k0 +{field_ends} FIELDS 1 a \n wait 10
+             send 1 PEXPIREAT k0 +20 \n wait 30
+             send 1 HSET k0 b 1"
+        ));
+    }
+}
+
 #[test]
 fn tombstones_beyond_their_memory_do_not_wait_for_a_member_that_is_away() {
     scenario(

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
 use tombolo_core::{Replacement, Store, Takes, VersionVector};
-use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role};
+use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role, Sum};
 use tombolo_data::{Arrivals, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
@@ -274,6 +274,10 @@ impl Store for ConcurrentStore {
 
     fn winner_of(&self, lifetime: &[u8]) -> Option<Dot> {
         Lifetime::winner(self, lifetime)
+    }
+
+    fn reset_beside(&self, key: &[u8], value: &[u8]) -> Option<Dot> {
+        Sum::latest_reset(self, key).filter(|_| !Sum::is_sealed(value))
     }
 
     fn hides_members(&self, lifetime: &[u8], time: Millis) -> bool {

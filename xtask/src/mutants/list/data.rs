@@ -446,7 +446,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a hidden sum takes its reset along",
         seeds: 0,
         file: "leftovers.rs",
-        right: "knowledge.has_reset(part)",
+        right: "knowledge.has_reset(&name)",
         wrong: "false",
     },
 ];

@@ -70,7 +70,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "18: the winner of expired lifetimes goes with the losers",
         seeds: 0,
         file: "replica/write.rs",
-        right: "|| winner == Some(entry.dot)",
+        right: "|| spared == Some(entry.dot)",
         wrong: "",
     },
     Mutant {

@@ -472,4 +472,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "Some((_, epoch, _))) => epoch,",
         wrong: "Some((_, epoch, _))) => epoch.max(self.epoch()),",
     },
+    Mutant {
+        name: "9: a renewal replaces the reset beside its sum",
+        seeds: 0,
+        file: "replica/write.rs",
+        right: "self.store.reset_beside(key, value)",
+        wrong: "self.store.reset_beside(&[], value)",
+    },
 ];
