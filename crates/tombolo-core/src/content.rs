@@ -409,7 +409,9 @@ impl<S: Store> Content<S> {
             Resolved::Amend { sibling, .. } => {
                 (sibling.mark.epoch, Some(sibling.as_ref().original()))
             }
-            _ => (self.replica.epoch(), None),
+            // In a later epoch the delete might leave a tombstone, which would remove this one too.
+            Resolved::Keep(sibling) => (sibling.mark.epoch, None),
+            Resolved::Value { .. } | Resolved::Delete => (self.replica.epoch(), None),
         };
         let mark = Mark { epoch, owner, original, ..Mark::default() };
         let event = self.replica.write_outcome(now, key, dots, value, expires, mark);

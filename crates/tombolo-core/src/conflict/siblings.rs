@@ -72,8 +72,8 @@ pub enum Resolved<'a> {
     },
     /// Deletes all siblings.
     Delete,
-    /// Keeps the sibling with this dot as it is. The others are deleted.
-    Keep(Dot),
+    /// Keeps this sibling as it is. The others are deleted.
+    Keep(&'a Entry),
 }
 
 impl<'a> Resolved<'a> {

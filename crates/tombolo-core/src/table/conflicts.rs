@@ -81,11 +81,11 @@ impl<S: Store> Table<S> {
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolved<'e> {
         match &sibling.value {
             // A table that was once last-writer-wins still keeps tombstones. The tombstone for the
-            // other siblings could remove the chosen one too, so the chosen one is rewritten.
-            Some(value) if self.content.replica().remembers_deletes() => {
-                Resolved::Value { value, expires: sibling.expires }
+            // other siblings could remove the chosen one too, so the chosen one is renewed.
+            Some(value) if self.content.replica().remembers_deletes_of(sibling.mark.epoch) => {
+                Resolved::Amend { value, sibling }
             }
-            _ => Resolved::Keep(sibling.dot),
+            _ => Resolved::Keep(sibling),
         }
     }
 
@@ -108,7 +108,8 @@ impl<S: Store> Table<S> {
             return None;
         }
         let all = resolvable.siblings.iter().map(|entry| entry.dot);
-        let dots: Vec<Dot> = all.filter(|dot| resolved != Resolved::Keep(*dot)).collect();
+        let dots: Vec<Dot> =
+            all.filter(|dot| !matches!(resolved, Resolved::Keep(it) if it.dot == *dot)).collect();
         let (value, _) = resolved.value();
         // An outcome that equals a sibling keeps that sibling's owner.
         let chosen = resolvable.siblings.iter().rev();

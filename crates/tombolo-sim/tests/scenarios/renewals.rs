@@ -64,6 +64,22 @@ fn an_alteration_lifts_no_renewal_above_a_write() {
     }
 }
 
+/// The renewals are siblings, by the policy of their epoch.
+#[test]
+fn the_outcome_of_two_renewals_in_an_altered_table_undoes_no_write() {
+    for (write, value) in [("put 1 a new", "new"), ("del 1 a", "-")] {
+        with_a_value(&format!(
+            "alter 0 policy=newest evict=allkeys-lru \n wait 60 \n put 0 a old \n wait 60
+             alter 0 policy=last_writer_wins \n wait 60
+             renew 0 a 90000 \n renew 1 a 80000 \n wait 20
+             cut 0 1 \n cut 2 1 \n unlink 0 1 \n unlink 2 1
+             {write} \n wait 200
+             whole
+             expect 0 a {value}"
+        ));
+    }
+}
+
 #[test]
 fn a_delete_counts_against_renewals_after_the_end_of_its_writer() {
     in_a_split("del 0 a \n wait 20 \n crash 0 \n restart 0 \n renew 1 a 90000", "-");

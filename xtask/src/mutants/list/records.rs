@@ -479,4 +479,11 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "self.store.reset_beside(key, value)",
         wrong: "self.store.reset_beside(&[], value)",
     },
+    Mutant {
+        name: "8: a chosen sibling is rewritten as a new value",
+        seeds: 0,
+        file: "table/conflicts.rs",
+        right: "Resolved::Amend { value, sibling }",
+        wrong: "Resolved::Value { value, expires: sibling.expires }",
+    },
 ];
