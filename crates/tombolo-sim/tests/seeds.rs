@@ -143,6 +143,12 @@ fn a_renewal_stays_in_the_epoch_of_its_value() {
     passes(204_089_527_253_456);
 }
 
+/// A field gets an expiry while its newer sibling is cleared, but not freed yet.
+#[test]
+fn a_renewal_does_not_copy_a_cleared_value() {
+    passes(78_815_008_690_296);
+}
+
 /// The sum of an ended process has a reset beside it, and waits to be folded.
 #[test]
 fn a_seal_takes_in_the_reset_beside_its_sum() {

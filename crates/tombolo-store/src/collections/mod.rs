@@ -163,10 +163,15 @@ impl Collections {
         self.item(key).map(|record| Stored::of(Some(&record)))
     }
 
-    /// A copy of the record `part`, whose key is `key`.
+    /// A copy of the record `part`, whose key is `key`. Omits events that a clear marker removed.
     pub(crate) fn record(&self, key: &[u8], part: PartKey<'_>) -> Option<Record> {
+        let found = self.item(part.key)?;
+        let large = Slot::of(&found).map(Slot::get);
         let mut record = None;
-        events(&self.item(part.key)?, part, &mut |event| {
+        events(&found, part, &mut |event| {
+            if large.as_ref().is_some_and(|large| large.is_cleared(part, &event)) {
+                return;
+            }
             record = Record::replaced(key, record.as_ref(), &mut Gone::These(&[]), Some(event));
         });
         record

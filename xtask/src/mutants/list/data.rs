@@ -429,6 +429,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "=> Vec::new(),",
     },
     Mutant {
+        name: "store: the read of a record shows cleared events",
+        seeds: 0,
+        file: "collections/mod.rs",
+        right: "large.is_cleared(part, &event)",
+        wrong: "large.is_cleared(part, &event) && key.is_empty()",
+    },
+    Mutant {
         name: "15: a marker goes before its members have come",
         seeds: 0,
         file: "table/clearing.rs",
