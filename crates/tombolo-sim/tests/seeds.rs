@@ -65,6 +65,12 @@ fn the_upkeep_finds_the_members_of_an_earlier_collection() {
     passes(102_744_985_883_048);
 }
 
+/// One peer has dropped a clear marker, while another still sends its members.
+#[test]
+fn a_sync_keeps_a_clear_marker_until_seen_covers_its_members() {
+    passes(332_807_801_440_936);
+}
+
 /// A full node gets new members first, and then a smaller value that makes up for them.
 #[test]
 fn a_sync_needs_room_for_its_peak() {

@@ -141,6 +141,11 @@ impl<S: Store> Replica<S> {
         if self.has_collections { self.store.clear_markers() } else { NO_KEYS }
     }
 
+    /// Returns true if `key` is a clear marker whose members may still arrive.
+    pub fn awaits_members(&self, key: &[u8]) -> bool {
+        self.clear_markers().contains(key) && !self.origins().covers_all(&self.store.reach_of(key))
+    }
+
     /// The events of `key` that a clear marker deletes.
     pub fn cleared(&self, key: &[u8]) -> Vec<Dot> {
         let mut dots = Vec::new();

@@ -51,6 +51,8 @@ pub(super) struct Join {
     waiting: VecDeque<Waiting>,
     /// Memory of the waiting pieces.
     bytes: usize,
+    /// The dead clear markers that must keep their members away until `seen` advances (rule 15).
+    markers: Vec<Dead>,
     /// True once the response is complete, and waits for writes that it reflects.
     has_ended: bool,
     /// The time of the first tick after that.
@@ -196,22 +198,33 @@ impl Join {
         while let Some(waiting) = self.waiting.pop_front() {
             self.merge_piece(content, waiting.piece, ended);
         }
+        for marker in core::mem::take(&mut self.markers) {
+            self.merge_dead(content, &marker, ended);
+        }
     }
 
     fn merge_piece<S: Store>(&mut self, content: &mut Content<S>, piece: Piece, ended: Ended<'_>) {
         match piece {
             Piece::Keys(keys, seen) => self.merge_keys(content, &keys, &seen),
             Piece::Dead(found) => {
-                let (seen, end) = ended.expect("only the end of a response removes events");
                 for dead in found {
-                    // An earlier piece may have replaced the event.
-                    let was_live = content.replica().origins().is_live(dead.dot);
-                    remove(content, &dead, seen, end);
-                    let is_live = content.replica().origins().is_live(dead.dot);
-                    self.report.removed += u64::from(was_live && (dead.expires || !is_live));
+                    if content.replica().awaits_members(&dead.key) {
+                        self.markers.push(dead);
+                    } else {
+                        self.merge_dead(content, &dead, ended);
+                    }
                 }
             }
         }
+    }
+
+    fn merge_dead<S: Store>(&mut self, content: &mut Content<S>, dead: &Dead, ended: Ended<'_>) {
+        let (seen, end) = ended.expect("only the end of a response removes events");
+        // An earlier piece may have replaced the event.
+        let was_live = content.replica().origins().is_live(dead.dot);
+        remove(content, dead, seen, end);
+        let is_live = content.replica().origins().is_live(dead.dot);
+        self.report.removed += u64::from(was_live && (dead.expires || !is_live));
     }
 
     fn merge_keys<S: Store>(

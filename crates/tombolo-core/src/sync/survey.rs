@@ -227,7 +227,7 @@ impl Survey {
             let time = content.replica().time();
             let is_free = !store.may_hide_others(&dead.key)
                 || self.pass == Pass::PruningLifetimes && !store.hides_members(&dead.key, time);
-            if is_free {
+            if is_free && !content.replica().awaits_members(&dead.key) {
                 // The table may have stopped catching up meanwhile.
                 content.replica_mut().run_ahead(self.horizon.iter());
                 join::remove(content, dead, seen, removals.end());

@@ -436,6 +436,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "large.is_cleared(part, &event) && key.is_empty()",
     },
     Mutant {
+        name: "15: a sync removes a marker before `seen` covers its members",
+        seeds: 0,
+        file: "sync/join.rs",
+        right: "self.markers.push(dead);",
+        wrong: "self.merge_dead(content, &dead, ended);",
+    },
+    Mutant {
         name: "15: a marker goes before its members have come",
         seeds: 0,
         file: "table/clearing.rs",
