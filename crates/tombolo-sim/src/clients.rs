@@ -69,6 +69,8 @@ pub(crate) struct Clients {
     /// The transaction of each of these writes.
     pub(crate) by_dot: BTreeMap<Dot, usize>,
     pub(crate) renewals: Vec<Renewal>,
+    /// For each key, the writes of the transactions that have folded its sums.
+    pub(crate) folds: BTreeMap<String, Vec<Dot>>,
     /// For each key, the dots that one node has reclaimed and another may have kept alive.
     pub(crate) contested: BTreeMap<String, Vec<Dot>>,
     /// The content before the return of a node that no client wrote to.

@@ -33,6 +33,7 @@ fn the_oracles_allow_what_the_rules_do() {
             "an expired value is a tombstone here, and removed ahead at the answerer",
         ),
         (300_023_676, "a delay alone makes a table catch up"),
+        (290_742_790_340_892, "a sync brings the total of a fold before its deletes"),
         (57_368_874_185_756, "a key expires while a script runs, and makes room for its commit"),
         (97_477_519_443_796, "a node that began alone frees an expiry, and then meets the others"),
         (116_390_280_989_362, "a node that is catching up creates a group, and deletes its stream"),

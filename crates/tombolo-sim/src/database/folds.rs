@@ -27,7 +27,25 @@ impl World {
         if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
             self.clients.history.give_up(&key);
         }
+        for dot in dots.iter().copied() {
+            let key = self.clients.workload.key_in(&self.op(dot).key);
+            self.clients.folds.entry(key).or_default().push(dot);
+        }
         self.sight(Sight::Folded);
+    }
+
+    /// Returns the keys of which `process` may show a part of a fold, because it is catching up
+    /// (rule 16). A sync brings the new total before it removes the sums that went into it.
+    pub(super) fn half_folded(&self, process: usize) -> BTreeSet<String> {
+        let table = self.database();
+        let me = &self.procs[process];
+        if self.clients.has_settled || me.look(table, |t| t.is_whole()) != Some(false) {
+            return BTreeSet::new();
+        }
+        let has = |dot: &Dot| me.has(table, *dot);
+        let is_partial = |dots: &[Dot]| dots.iter().any(has) && !dots.iter().all(has);
+        let keys = self.clients.folds.iter().filter(|(_, dots)| is_partial(dots));
+        keys.map(|(key, _)| key.clone()).collect()
     }
 
     /// Tests if the sum `record` may have a later version that no report can tell `process` of: its

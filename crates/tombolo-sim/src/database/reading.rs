@@ -62,6 +62,7 @@ impl World {
         Observer {
             knows: self.knowledge(process),
             unrestored: self.unrestored(process),
+            half_folded: self.half_folded(process),
             synced_at: self.clients.synced_at.get(&process).copied().unwrap_or(0),
             time,
             latest: self.clients.latest.max(time),

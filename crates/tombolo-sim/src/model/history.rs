@@ -38,6 +38,8 @@ pub(crate) struct Observer {
     pub(crate) synced_at: usize,
     /// The keys of which it may lack members that another node has kept alive (rule 18).
     pub(crate) unrestored: BTreeSet<String>,
+    /// The keys of which it may show a part of a fold (rule 16).
+    pub(crate) half_folded: BTreeSet<String>,
     /// The time of the process.
     pub(crate) time: u64,
     /// The latest time that any process has had.
@@ -158,6 +160,9 @@ impl History {
         let Observer { knows, time, latest, .. } = observer;
         let reader = Reader { commits: &self.commits, knows, time: *time, latest: *latest };
         for (name, key) in self.keys.iter().filter(|(_, key)| !key.is_open) {
+            if observer.half_folded.contains(name) {
+                continue;
+            }
             let item = shown.keys.get(name);
             let is_whole = !observer.unrestored.contains(name);
             let serial = if is_whole { key.check_serial(observer, item) } else { Ok(()) };
