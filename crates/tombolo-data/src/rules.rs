@@ -16,6 +16,8 @@ pub struct Rules {
     pub has_function: bool,
     /// True if the leader orders every write.
     pub is_ordered: bool,
+    /// True if each site has a leader of its own. Such a table is ordered too.
+    pub is_zonal: bool,
     /// True if the writes come from a log. Such a table is ordered too.
     pub is_strict: bool,
     /// The offset of the table's time. The log of a strict table sets it.
@@ -36,6 +38,7 @@ impl Rules {
             is_bag: declaration.kind == Kind::Bag,
             has_function: false,
             is_ordered: declaration.consistency != Consistency::Eventual,
+            is_zonal: declaration.is_zonal(),
             is_strict: declaration.is_strict(),
             clock_offset: ClockOffset::NONE,
             ttl: declaration.ttl_millis(),

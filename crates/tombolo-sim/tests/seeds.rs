@@ -162,6 +162,12 @@ fn a_seal_takes_in_the_reset_beside_its_sum() {
     passes(173_105_453_244_352);
 }
 
+/// A site claims a pending entry that a third site has not sent it yet.
+#[test]
+fn a_claim_keeps_a_delivery_that_has_overtaken_its_entry() {
+    passes(290_742_790_350_706);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

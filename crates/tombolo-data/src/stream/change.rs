@@ -78,6 +78,11 @@ fn free_seq(least: u64, tag: Option<u32>) -> Option<u64> {
     least.checked_add(u64::from(tag.wrapping_sub(least as u32)))
 }
 
+/// Returns the tag that [`free_seq`] has put into an id. Every tag has its highest bit set.
+fn tag_of(id: StreamId) -> Option<u32> {
+    Some(id.seq as u32).filter(|low| low >> 31 == 1)
+}
+
 impl StreamMut<'_, '_> {
     /// Returns the stream as it is now. The first call after a change copies part of its index.
     pub fn stream(&mut self) -> Done<Stream> {
@@ -183,6 +188,18 @@ impl StreamMut<'_, '_> {
         // A proposal may wait for its leader until after a split.
         let may_wait = is_proposal && !rules.is_strict;
         leads_all && !self.has_holes && !may_wait
+    }
+
+    /// Returns true if the entry `id`, which the stream lacks, may be on its way here.
+    pub(super) fn may_arrive(&self, id: StreamId) -> bool {
+        // The runs of several sites overlap, and only the tag tells whose an id is.
+        let has_had = |(_, run): &(RunId, Run)| {
+            (run.first..=run.last).contains(&id)
+                && [run.first, run.last].map(tag_of).contains(&tag_of(id))
+        };
+        // The delivery of an entry by a second site may overtake the entry itself (rule 21).
+        let has_sites = self.editor.transaction.start.rules.is_zonal && !self.is_only_writer();
+        self.has_holes || has_sites && !self.runs.iter().any(has_had)
     }
 
     /// Removes an entry. Returns true if it was there.

@@ -76,13 +76,13 @@ impl World {
             let history = &self.clients.stream_history;
             is_one_redis || !is_uncertain && history.is_serial(key, &witness.knows, witness.latest)
         };
-        let attempt = |has_holes: bool| {
+        let run = |has_holes: bool, in_claims: bool| {
             let mut model = before.shown.clone();
             for (command, found) in work.commands.iter().zip(&found) {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
                 let in_ids = !self.config.calm || self.was_zonal();
-                let liberty = Liberty { in_ids, is_tagged, in_deliveries, has_holes };
+                let liberty = Liberty { in_ids, is_tagged, in_deliveries, in_claims, has_holes };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
@@ -92,6 +92,7 @@ impl World {
             let is_exact = work.commands.iter().flatten().all(|word| is_exact(word));
             compare(&model, &shown, after, is_exact).map(|()| (model, has_holes))
         };
+        let attempt = |holes: bool| run(holes, false).or_else(|_| run(holes, self.was_zonal()));
         let other = |wrong| {
             if is_uncertain { attempt(!witness.has_holes).or(Err(wrong)) } else { Err(wrong) }
         };

@@ -336,3 +336,18 @@ fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
          whole",
     );
 }
+
+#[test]
+fn a_claim_ends_the_delivery_of_an_entry_that_another_site_has_trimmed() {
+    for id in ["*", "1-1"] {
+        let story = format!(
+            "streams consistency=zonal \n sites 2 \n start all \n wait 60 \n link all \n wait 300
+             send 0 XGROUP CREATE k0 g 0 MKSTREAM ; XADD k0 {id} v a
+             send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 > ; XTRIM k0 MAXLEN 0 \n wait 300
+             send 1 XAUTOCLAIM k0 g c 0 0 COUNT 1000 \n wait 300
+             read 0 XPENDING k0 g 0 9999999 9 =
+             whole"
+        );
+        scenario(2, &story);
+    }
+}

@@ -78,7 +78,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "stream: a claim drops an entry that may still arrive",
         seeds: 0,
         file: "stream/deliver.rs",
-        right: "if self.stream.has_holes {",
+        right: "if self.stream.may_arrive(id) {",
         wrong: "if false {",
     },
     Mutant {
@@ -143,5 +143,19 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "call.rs",
         right: "self.condition.allows(transaction.start.committer())",
         wrong: "true",
+    },
+    Mutant {
+        name: "stream: a claim drops an entry that another site has yet to send",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "!self.runs.iter().any(has_had)",
+        wrong: "!self.runs.iter().any(has_had) && self.has_holes",
+    },
+    Mutant {
+        name: "stream: a claim in a zonal database drops no entry",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "(run.first..=run.last).contains(&id)",
+        wrong: "(run.first..run.first).contains(&id)",
     },
 ];

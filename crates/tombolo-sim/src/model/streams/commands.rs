@@ -15,6 +15,8 @@ pub(crate) struct Liberty {
     pub(crate) is_tagged: bool,
     /// A group may deliver any entries in their order. The history judges if it skips one.
     pub(crate) in_deliveries: bool,
+    /// A claim may keep pending entries that the stream lacks: another site may have them.
+    pub(crate) in_claims: bool,
     /// The node is catching up, and so keeps pending entries that the stream lacks.
     pub(crate) has_holes: bool,
 }
@@ -327,7 +329,10 @@ impl Step<'_> {
         let pending = ids.into_iter().filter(|id| group.pending.contains_key(id));
         let (claimed, mut missing): (Vec<Id>, Vec<Id>) =
             pending.partition(|id| self.stream.entries.contains_key(id));
-        missing.retain(|_| !self.liberty.has_holes);
+        let named = if let Reply::Array(parts) = self.found { parts.get(2) } else { None };
+        let is_named =
+            |id: Id| matches!(named, Some(Reply::Array(ids)) if ids.contains(&id.reply()));
+        missing.retain(|id| !self.liberty.has_holes && (!self.liberty.in_claims || is_named(*id)));
         group.pending.retain(|id, _| !missing.contains(id));
         for (_, pending) in group.pending.iter_mut().filter(|(id, _)| claimed.contains(id)) {
             *pending = (consumer.to_string(), pending.1 + 1);
