@@ -168,6 +168,12 @@ fn a_claim_keeps_a_delivery_that_has_overtaken_its_entry() {
     passes(290_742_790_350_706);
 }
 
+/// A node that is catching up creates a group, and a third island's group of that name wins.
+#[test]
+fn a_new_group_keeps_a_delivery_that_has_overtaken_its_group() {
+    passes(12_453_476_619_490);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -198,8 +198,12 @@ impl StreamMut<'_, '_> {
                 && [run.first, run.last].map(tag_of).contains(&tag_of(id))
         };
         // The delivery of an entry by a second site may overtake the entry itself (rule 21).
-        let has_sites = self.editor.transaction.start.rules.is_zonal && !self.is_only_writer();
-        self.has_holes || has_sites && !self.runs.iter().any(has_had)
+        self.has_holes || self.has_sites() && !self.runs.iter().any(has_had)
+    }
+
+    /// Returns true if other sites may write, whose writes can overtake each other.
+    fn has_sites(&self) -> bool {
+        self.editor.transaction.start.rules.is_zonal && !self.is_only_writer()
     }
 
     /// Removes an entry. Returns true if it was there.
@@ -301,7 +305,10 @@ impl StreamMut<'_, '_> {
         }
         self.create()?;
         // Another island may have used an earlier group of this name while it was destroyed here.
-        self.remove_records_of(name)?;
+        // But a group may also be on its way, with marks that have passed these deliveries.
+        if !self.has_holes && !self.has_sites() {
+            self.remove_records_of(name)?;
+        }
         self.define(name, Progress { delivered: after, read: entries_read })?;
         Ok(true)
     }

@@ -143,6 +143,14 @@ impl Stream {
         self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
     }
 
+    /// The pending entries whose group is missing, each with that group's name. For the simulator.
+    #[doc(hidden)]
+    pub fn orphans(&self) -> impl Iterator<Item = (&[u8], Pending<'_>)> {
+        self.below(Section::Deliveries.name(&[]))
+            .map(|record| (Section::split(record.stored_name()).0, Pending::of(record)))
+            .filter(|(name, _)| self.group(name).is_none())
+    }
+
     fn group_of<'s>(&'s self, record: Member<'s>) -> Group<'s> {
         let name = &record.stored_name()[1..];
         let Definition { floor, generation, progress } = decode(record.value());

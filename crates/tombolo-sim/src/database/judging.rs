@@ -72,7 +72,11 @@ impl World {
             members: shown.content.keys.keys().map(members).collect(),
             unrestored: self.unrestored(process),
             shown,
-            streams: StreamsBefore { shown: self.streams_at(process, time), time, has_run },
+            streams: StreamsBefore {
+                shown: self.streams_with_orphans(process, time),
+                time,
+                has_run,
+            },
             knew: self.knowledge(process),
             bytes: reader.as_ref().map_or(0, Records::bytes),
             pressure: tables.pressure.get(),

@@ -11,8 +11,8 @@ use crate::oracle::Log;
 use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::{Consistency, Dot};
-use tombolo_data::{StreamPart, Subject};
+use tombolo_core::{Consistency, Dot, Millis};
+use tombolo_data::{Rules, Start, StreamPart, Subject, Transaction};
 
 /// The streams of a node before it commits.
 pub(crate) struct StreamsBefore {
@@ -36,7 +36,26 @@ impl World {
             exists.then(|| (key.to_string(), Stream::of(&read[0], read[1].time())))
         };
         let keys = self.clients.workload.keys().filter(|_| self.config.streams);
-        Streams { keys: keys.filter_map(stream).collect(), events: Vec::new() }
+        Streams { keys: keys.filter_map(stream).collect(), ..Streams::default() }
+    }
+
+    /// Reads all streams at `time`, and the pending entries whose group is missing.
+    pub(super) fn streams_with_orphans(&self, process: usize, time: u64) -> Streams {
+        let mut streams = self.streams_at(process, time);
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        for key in streams.keys.keys() {
+            let reader = self.procs[process].node.tables().reader(self.database());
+            let reader = reader.expect("the process has the database");
+            let start = Start::reading(Rules::of(&self.config.tables[0]), Millis(time), 0);
+            let stream = Transaction::new(&reader, start).stream(key.as_bytes()).expect("a stream");
+            let groups = streams.orphans.entry(key.clone()).or_default();
+            for (name, it) in stream.orphans() {
+                let delivery = (text(it.consumer), it.deliveries as usize);
+                let group = groups.entry(text(name)).or_default();
+                group.pending.insert(Id(it.id.ms, it.id.seq), delivery);
+            }
+        }
+        streams
     }
 
     pub(super) fn is_catching_up(&self, process: usize) -> bool {
@@ -76,13 +95,14 @@ impl World {
             let history = &self.clients.stream_history;
             is_one_redis || !is_uncertain && history.is_serial(key, &witness.knows, witness.latest)
         };
-        let run = |has_holes: bool, in_claims: bool| {
+        let run = |has_holes: bool, in_claims: bool, in_groups: bool| {
             let mut model = before.shown.clone();
             for (command, found) in work.commands.iter().zip(&found) {
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
                 let in_ids = !self.config.calm || self.was_zonal();
-                let liberty = Liberty { in_ids, is_tagged, in_deliveries, in_claims, has_holes };
+                let liberty =
+                    Liberty { in_ids, is_tagged, in_deliveries, in_claims, in_groups, has_holes };
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
@@ -92,7 +112,12 @@ impl World {
             let is_exact = work.commands.iter().flatten().all(|word| is_exact(word));
             compare(&model, &shown, after, is_exact).map(|()| (model, has_holes))
         };
-        let attempt = |holes: bool| run(holes, false).or_else(|_| run(holes, self.was_zonal()));
+        let attempt = |holes: bool| {
+            let with = |in_groups: bool| {
+                run(holes, false, in_groups).or_else(|_| run(holes, self.was_zonal(), in_groups))
+            };
+            with(false).or_else(|_| with(self.was_zonal()))
+        };
         let other = |wrong| {
             if is_uncertain { attempt(!witness.has_holes).or(Err(wrong)) } else { Err(wrong) }
         };

@@ -351,3 +351,18 @@ fn a_claim_ends_the_delivery_of_an_entry_that_another_site_has_trimmed() {
         scenario(2, &story);
     }
 }
+
+#[test]
+fn a_new_group_keeps_a_delivery_of_a_group_that_a_third_site_has_yet_to_send() {
+    scenario(
+        3,
+        "streams consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         send 0 XADD k1 * v x \n send 1 XADD k1 * v y \n send 2 XADD k1 * v z \n wait 1500
+         send 1 XADD k1 * v w \n wait 1500 \n hold 0 2 ops 400 \n hold 0 2 messages 400
+         send 0 XGROUP CREATE k0 g 0 MKSTREAM ; XADD k0 * v a ; XADD k0 * v b
+         deliver 0 1 ops 99 \n send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >
+         deliver 1 2 ops 99 \n caught-up 2 \n send 2 XGROUP CREATE k0 g 0 MKSTREAM
+         send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 > \n wait 900
+         whole",
+    );
+}

@@ -158,4 +158,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         right: "(run.first..=run.last).contains(&id)",
         wrong: "(run.first..run.first).contains(&id)",
     },
+    Mutant {
+        name: "stream: a new group drops the deliveries of one that may still arrive",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "if !self.has_holes && !self.has_sites() {",
+        wrong: "if true {",
+    },
+    Mutant {
+        name: "stream: a new group drops the deliveries of one that another site has yet to send",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: "if !self.has_holes && !self.has_sites() {",
+        wrong: "if !self.has_holes {",
+    },
 ];

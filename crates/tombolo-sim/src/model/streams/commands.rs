@@ -2,6 +2,7 @@
 
 use super::content::{Event, Group, Id, Stream, Streams, ids_read};
 use crate::model::reply::Reply;
+use std::collections::BTreeMap;
 
 /// A reply, or the first word of an error.
 type Outcome = Result<Reply, &'static str>;
@@ -17,6 +18,8 @@ pub(crate) struct Liberty {
     pub(crate) in_deliveries: bool,
     /// A claim may keep pending entries that the stream lacks: another site may have them.
     pub(crate) in_claims: bool,
+    /// A new group keeps the pending entries under its name: another site may have their group.
+    pub(crate) in_groups: bool,
     /// The node is catching up, and so keeps pending entries that the stream lacks.
     pub(crate) has_holes: bool,
 }
@@ -24,6 +27,7 @@ pub(crate) struct Liberty {
 /// A command on one stream.
 struct Step<'a> {
     stream: Stream,
+    orphans: BTreeMap<String, Group>,
     events: Vec<Event>,
     now: u64,
     liberty: Liberty,
@@ -51,9 +55,12 @@ impl Streams {
             None => on_missing(&words),
             Some(stream) if !words[0].starts_with('X') => Ok(self.on_key(now, stream, &words)),
             Some(stream) => {
-                let mut step = Step { stream, events: vec![Event::Other], now, liberty, found };
+                let orphans = self.orphans.get(key).cloned().unwrap_or_default();
+                let events = vec![Event::Other];
+                let mut step = Step { stream, orphans, events, now, liberty, found };
                 step.run(&words).inspect(|_| {
                     self.keys.insert(key.to_string(), step.stream);
+                    self.orphans.insert(key.to_string(), step.orphans);
                     step.events.into_iter().for_each(|event| self.note(key, event));
                 })
             }
@@ -67,6 +74,7 @@ impl Streams {
 
     fn delete(&mut self, key: &str) {
         let Some(stream) = self.keys.remove(key) else { return };
+        self.orphans.remove(key);
         self.note(key, Event::Delete);
         stream.entries.keys().for_each(|id| self.note(key, Event::Remove(*id)));
         for (name, group) in &stream.groups {
@@ -91,6 +99,8 @@ impl Streams {
                 stream.groups.keys().for_each(|name| self.note(to, Event::Define(name.clone())));
                 stream.expires.into_iter().for_each(|at| self.note(to, Event::Expire(at)));
                 self.keys.insert(to.to_string(), stream);
+                let orphans = self.orphans.get(key).cloned().unwrap_or_default();
+                self.orphans.insert(to.to_string(), orphans);
                 if words[0] == "RENAME" {
                     self.delete(key);
                     return Reply::text("OK");
@@ -149,6 +159,9 @@ impl Step<'_> {
             }
             ["XGROUP", "CREATE", _, name, after, ..] => {
                 self.events.push(Event::Create(name.to_string()));
+                let keeps = self.liberty.has_holes || self.liberty.in_groups;
+                let kept = self.orphans.remove(name).filter(|_| keeps);
+                self.stream.groups.insert(name.to_string(), kept.unwrap_or_default());
                 self.define(name, after)
             }
             ["XGROUP", "SETID", _, name, after] => {

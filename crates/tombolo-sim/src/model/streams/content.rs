@@ -62,6 +62,8 @@ pub(crate) enum Event {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Streams {
     pub(crate) keys: BTreeMap<String, Stream>,
+    /// The pending entries whose group is missing, by key and group. No command shows them.
+    pub(crate) orphans: BTreeMap<String, BTreeMap<String, Group>>,
     /// The changes that commands have made, each with its key.
     pub(crate) events: Vec<(String, Event)>,
 }
