@@ -226,6 +226,13 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok((checked, value))
     }
 
+    /// Returns true if the member was stored by the process that commits this transaction.
+    pub(crate) fn is_written_here(&mut self, name: &[u8]) -> bool {
+        let committer = self.transaction.start.committer();
+        let record = self.part(name).to_bytes();
+        self.transaction.record(&record, |entry| entry.is_some_and(|it| it.dot.origin == committer))
+    }
+
     /// Sets or clears the expiry of a member. Its increments stay increments, so that those of
     /// another island are still added.
     pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> Done {

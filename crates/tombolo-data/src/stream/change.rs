@@ -190,15 +190,20 @@ impl StreamMut<'_, '_> {
         leads_all && !self.has_holes && !may_wait
     }
 
-    /// Returns true if the entry `id`, which the stream lacks, may be on its way here.
-    pub(super) fn may_arrive(&self, id: StreamId) -> bool {
+    /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
+    /// names the record that makes it pending.
+    pub(super) fn may_arrive(&mut self, id: StreamId, delivery: &[u8]) -> bool {
         // The runs of several sites overlap, and only the tag tells whose an id is.
         let has_had = |(_, run): &(RunId, Run)| {
             (run.first..=run.last).contains(&id)
-                && [run.first, run.last].map(tag_of).contains(&tag_of(id))
+                && [run.first, run.last]
+                    .into_iter()
+                    .filter_map(tag_of)
+                    .any(|it| Some(it) == tag_of(id))
         };
         // The delivery of an entry by a second site may overtake the entry itself (rule 21).
-        self.has_holes || self.has_sites() && !self.runs.iter().any(has_had)
+        let is_unknown = self.has_sites() && !self.runs.iter().any(has_had);
+        self.has_holes || is_unknown && !self.editor.is_written_here(delivery)
     }
 
     /// Returns true if other sites may write, whose writes can overtake each other.

@@ -266,7 +266,8 @@ impl GroupMut<'_, '_, '_> {
     /// Ends the delivery of an entry that the stream lacks, unless the entry may still arrive.
     /// Returns true if it has ended one.
     pub fn drop_missing(&mut self, id: StreamId) -> Done<bool> {
-        if self.stream.may_arrive(id) { Ok(false) } else { self.acknowledge(id) }
+        let name = Section::Deliveries.name_in(self.name, &id.to_bytes());
+        if self.stream.may_arrive(id, &name) { Ok(false) } else { self.acknowledge(id) }
     }
 
     /// Ends the delivery of an entry. Returns true if it was pending.

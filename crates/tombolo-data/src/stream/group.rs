@@ -143,8 +143,8 @@ impl Stream {
         self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
     }
 
-    /// The pending entries whose group is missing, each with that group's name. For the simulator.
-    #[doc(hidden)]
+    /// The pending entries whose group is missing, each with that group's name. Another island
+    /// has destroyed that group, or it has not arrived yet. Looks at all pending entries.
     pub fn orphans(&self) -> impl Iterator<Item = (&[u8], Pending<'_>)> {
         self.below(Section::Deliveries.name(&[]))
             .map(|record| (Section::split(record.stored_name()).0, Pending::of(record)))

@@ -338,13 +338,13 @@ fn a_write_of_the_leader_waits_for_a_far_write_that_was_dropped_on_the_way() {
 }
 
 #[test]
-fn a_claim_ends_the_delivery_of_an_entry_that_another_site_has_trimmed() {
-    for id in ["*", "1-1"] {
+fn a_claim_ends_the_delivery_of_a_trimmed_entry_if_its_site_has_surely_had_it() {
+    for (id, site) in [("*", 1), ("1-1", 0)] {
         let story = format!(
             "streams consistency=zonal \n sites 2 \n start all \n wait 60 \n link all \n wait 300
              send 0 XGROUP CREATE k0 g 0 MKSTREAM ; XADD k0 {id} v a
              send 0 XREADGROUP GROUP g c COUNT 9 STREAMS k0 > ; XTRIM k0 MAXLEN 0 \n wait 300
-             send 1 XAUTOCLAIM k0 g c 0 0 COUNT 1000 \n wait 300
+             send {site} XAUTOCLAIM k0 g c 0 0 COUNT 1000 \n wait 300
              read 0 XPENDING k0 g 0 9999999 9 =
              whole"
         );
@@ -352,17 +352,35 @@ fn a_claim_ends_the_delivery_of_an_entry_that_another_site_has_trimmed() {
     }
 }
 
+/// Plays `story` in three sites, while nothing of node 0 reaches node 2. The stream `k0` has the
+/// group `h`.
+fn with_a_slow_site(story: &str) {
+    let story = format!(
+        "streams consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         send 0 XGROUP CREATE k0 h 0 MKSTREAM
+         send 1 XADD k1 * v y \n send 2 XADD k1 * v z \n wait 1500
+         send 1 XADD k1 * v w \n wait 1500 \n hold 0 2 ops 400 \n hold 0 2 messages 400
+         {story} \n wait 900
+         whole"
+    );
+    scenario(3, &story);
+}
+
 #[test]
 fn a_new_group_keeps_a_delivery_of_a_group_that_a_third_site_has_yet_to_send() {
-    scenario(
-        3,
-        "streams consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
-         send 0 XADD k1 * v x \n send 1 XADD k1 * v y \n send 2 XADD k1 * v z \n wait 1500
-         send 1 XADD k1 * v w \n wait 1500 \n hold 0 2 ops 400 \n hold 0 2 messages 400
-         send 0 XGROUP CREATE k0 g 0 MKSTREAM ; XADD k0 * v a ; XADD k0 * v b
+    with_a_slow_site(
+        "send 0 XGROUP CREATE k0 g 0 ; XADD k0 * v a ; XADD k0 * v b
          deliver 0 1 ops 99 \n send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >
-         deliver 1 2 ops 99 \n caught-up 2 \n send 2 XGROUP CREATE k0 g 0 MKSTREAM
-         send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 > \n wait 900
-         whole",
+         deliver 1 2 ops 99 \n caught-up 2 \n send 2 XGROUP CREATE k0 g 0
+         send 1 XREADGROUP GROUP g c COUNT 1 STREAMS k0 >",
+    );
+}
+
+#[test]
+fn a_claim_keeps_the_delivery_of_a_given_id_that_lies_between_those_of_its_site() {
+    with_a_slow_site(
+        "send 2 XADD k0 1-1 v a ; XADD k0 3-1 v c \n send 0 XADD k0 2-1 v b
+         deliver 0 1 ops 99 \n send 1 XREADGROUP GROUP h c COUNT 1 STREAMS k0 >
+         deliver 1 2 ops 99 \n caught-up 2 \n send 2 XAUTOCLAIM k0 h c 0 0 COUNT 1000",
     );
 }

@@ -78,7 +78,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "stream: a claim drops an entry that may still arrive",
         seeds: 0,
         file: "stream/deliver.rs",
-        right: "if self.stream.may_arrive(id) {",
+        right: "if self.stream.may_arrive(id, &name) {",
         wrong: "if false {",
     },
     Mutant {
@@ -171,5 +171,12 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "stream/change.rs",
         right: "if !self.has_holes && !self.has_sites() {",
         wrong: "if !self.has_holes {",
+    },
+    Mutant {
+        name: "stream: a run vouches for the given ids of other sites",
+        seeds: 0,
+        file: "stream/change.rs",
+        right: ".any(|it| Some(it) == tag_of(id))",
+        wrong: ".any(|it| Some(it) == tag_of(id)) | tag_of(id).is_none()",
     },
 ];

@@ -157,13 +157,7 @@ impl Step<'_> {
             ["XGROUP", "CREATE", _, name, ..] if self.stream.groups.contains_key(name) => {
                 return Err("BUSYGROUP");
             }
-            ["XGROUP", "CREATE", _, name, after, ..] => {
-                self.events.push(Event::Create(name.to_string()));
-                let keeps = self.liberty.has_holes || self.liberty.in_groups;
-                let kept = self.orphans.remove(name).filter(|_| keeps);
-                self.stream.groups.insert(name.to_string(), kept.unwrap_or_default());
-                self.define(name, after)
-            }
+            ["XGROUP", "CREATE", _, name, after, ..] => self.create(name, after),
             ["XGROUP", "SETID", _, name, after] => {
                 self.group(name)?;
                 self.define(name, after)
@@ -203,6 +197,14 @@ impl Step<'_> {
             }
             _ => unknown(words),
         })
+    }
+
+    fn create(&mut self, name: &str, after: &str) -> Reply {
+        self.events.push(Event::Create(name.to_string()));
+        let keeps = self.liberty.has_holes || self.liberty.in_groups;
+        let kept = self.orphans.remove(name).filter(|_| keeps);
+        self.stream.groups.insert(name.to_string(), kept.unwrap_or_default());
+        self.define(name, after)
     }
 
     fn entries(&self, ids: &[Id]) -> Reply {
