@@ -178,7 +178,7 @@ impl<'a> Call<'a> {
         let answer = procedure(transaction, self.argument)?;
         // A proposal has changed the time to that of its reads.
         let times = [transaction.start.now, now];
-        if self.condition.has_expiring_field(transaction.records, times) {
+        if self.condition.has_expiring_member(transaction.records, times) {
             return Err(Refused::Changed);
         }
         Ok(answer)

@@ -127,16 +127,21 @@ impl Reads {
         }
     }
 
-    /// Returns true if a field of a hash that was read expires between two times. Fingerprints miss
-    /// that: they count a field until it is removed.
-    pub(crate) fn has_expiring_field(
+    /// Returns true if a member of a key that was read expires between two times. Fingerprints miss
+    /// that: they count a field until it is removed, and an expired collection looks like one whose
+    /// members had not reached the reader.
+    pub(crate) fn has_expiring_member(
         &self,
         records: &dyn Records,
         [one, two]: [Millis; 2],
     ) -> bool {
-        let read = self.keys().filter(|key| self.has_read_members(key));
-        let mut found = read.filter_map(|key| records.collection(key, one.min(two)));
-        one != two && found.any(|found| found.expired(one) != found.expired(two))
+        let expires = |key: &[u8]| {
+            let Some(found) = records.collection(key, one.min(two)) else { return false };
+            let ends = found.lifetime().is_some_and(|it| it.cutoff(one) != it.cutoff(two));
+            let later = || of_members(records.collection(key, one.max(two)).as_deref());
+            found.expired(one) != found.expired(two) || ends && found.fingerprint() != later()
+        };
+        one != two && self.keys().filter(|key| self.has_read_members(key)).any(expires)
     }
 
     /// Returns true if every key holds at `now` what was read.

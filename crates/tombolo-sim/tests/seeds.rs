@@ -174,6 +174,12 @@ fn a_new_group_keeps_a_delivery_that_has_overtaken_its_group() {
     passes(12_453_476_619_490);
 }
 
+/// The asker has a lifetime without members. The leader has members, and is past the deadline.
+#[test]
+fn a_proposal_revives_no_expired_members() {
+    passes(45_732_806_592_178);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

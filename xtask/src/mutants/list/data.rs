@@ -352,6 +352,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "dot.seq > 0",
     },
     Mutant {
+        name: "data: a proposal revives expired members that it has not seen",
+        seeds: 0,
+        file: "reads.rs",
+        right: "found.fingerprint() != later()",
+        wrong: "later() != later()",
+    },
+    Mutant {
         name: "data: a proposal outlives a field that it read",
         seeds: 0,
         file: "reads.rs",
