@@ -238,3 +238,24 @@ fn a_renewed_increment_ends_with_its_hash_although_a_later_reset_lies_beside_it(
          whole";
     scenario(3, story);
 }
+
+/// A renewal spares only the latest reset, and must not become as new as the other one.
+#[test]
+fn a_renewed_increment_ends_with_its_hash_although_it_replaces_a_later_reset() {
+    let story = "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         send 0 HINCRBY k0 a 1 \n rest
+         cut 0 1 \n unlink 0 1 \n cut 0 2 \n unlink 0 2 \n cut 1 2 \n unlink 1 2
+         cut 0 3 \n unlink 0 3 \n cut 1 3 \n unlink 1 3 \n cut 2 3 \n unlink 2 3
+         send 0 HINCRBY k0 a 2
+         send 3 PEXPIREAT k0 +50
+         pass 80
+         send 1 HDEL k0 a
+         send 2 HDEL k0 a
+         heal 0 1 \n link 0 1 \n heal 0 2 \n link 0 2 \n heal 1 2 \n link 1 2 \n rest
+         send 0 HPEXPIREAT k0 +5000 FIELDS 1 a
+         read 0 HGET k0 a = 2
+         heal 0 3 \n heal 1 3 \n heal 2 3 \n link all \n wait 200
+         read 0 EXISTS k0 = 0
+         whole";
+    scenario(4, story);
+}
