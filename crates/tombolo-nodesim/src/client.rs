@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use tombolo_cli::client::{Batch, Reply};
 use tombolo_platform::Platform;
 use tombolo_platform::net::Stream;
+use tombolo_world::disk::Health;
 use tombolo_world::now;
 use tombolo_world::process::Process;
 
@@ -108,7 +109,7 @@ impl Client {
     pub async fn each_of(&mut self, batch: Batch) -> Vec<Outcome> {
         story::count_request();
         let began = now();
-        let stretch = self.process.stretch();
+        let stretch = self.stretch();
         let mut replies = Vec::new();
         let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
         let shown = || format!("{} to {} at {}", show(batch.bytes()), self.node.name(), at(began));
@@ -121,9 +122,17 @@ impl Client {
         outcomes
     }
 
+    /// Returns [`Process::stretch`], or `None` while a hanging disk may hold up the start.
+    fn stretch(&self) -> Option<usize> {
+        // A node opens its ports first, and serves only after it has flushed its log.
+        let has_served = self.node.answered.get().is_some_and(|it| std::ptr::eq(it, self.process));
+        let hangs = self.node.machine.disk.health() == Health::Hanging;
+        self.process.stretch().filter(|_| has_served || !hangs)
+    }
+
     /// Ends the run for a request without a reply, unless its process has not run all the time.
     fn note_silence(&self, stretch: Option<usize>, request: &str) {
-        if stretch.is_some() && stretch == self.process.stretch() {
+        if stretch.is_some() && stretch == self.stretch() {
             fail(Promise::BoundedTime, format!("no reply to {request}"));
         }
     }
@@ -144,6 +153,7 @@ impl Client {
             match Reply::read(&mut rest) {
                 Ok(reply) => {
                     self.input.drain(..self.input.len() - rest.len());
+                    self.node.answered.set(Some(self.process));
                     return Ok(reply);
                 }
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -209,7 +219,7 @@ pub async fn http(
 ) -> Outcome<Vec<u8>> {
     let mut client = Client::open(cluster, node, HTTP).await?;
     let mut stream = client.stream.take().expect("it is new");
-    let stretch = client.process.stretch();
+    let stretch = client.stretch();
     let head = format!(
         "{request} HTTP/1.0\r\nHost: {}\r\nContent-Type: application/octet-stream\r\n\
          Content-Length: {}\r\n\r\n",

@@ -61,6 +61,8 @@ pub struct Node {
     pub held_down: Cell<usize>,
     /// The time of the latest start.
     pub started: Cell<Duration>,
+    /// The process that sent the latest reply to a Redis client.
+    pub answered: Cell<Option<&'static Process>>,
     /// The latest time at which a disk that failed at random was repaired.
     pub repaired: Cell<Option<Duration>>,
     /// The disk must have all that these processes had shown by then.
@@ -156,6 +158,7 @@ impl Cluster {
             is_member: Cell::new(true),
             held_down: Cell::new(0),
             started: Cell::default(),
+            answered: Cell::default(),
             repaired: Cell::default(),
             saved: Box::leak(Box::default()),
         }));
