@@ -60,11 +60,7 @@ impl World {
                 self.unpause(process, table);
             }
         }
-        // The database may have ended with its last process, before the others had heard of it.
-        let has_none = |process: &usize| self.procs[*process].node.tables().ids().is_empty();
-        if self.config.database && self.alive().iter().all(has_none) {
-            self.create(self.alive()[0], 0);
-        }
+        self.ensure_database();
         let mut wrong = 0;
         for clock in &mut self.clocks {
             wrong = wrong.max(clock.wrong.unsigned_abs());
@@ -98,6 +94,15 @@ impl World {
         check(self)?;
         check_end(self)?;
         if self.config.database { self.check_database_at_end() } else { Ok(()) }
+    }
+
+    /// Creates the database again if it ended with its last process, before the others heard of it.
+    fn ensure_database(&mut self) {
+        let Some(first) = self.alive().first().copied() else { return };
+        let has_none = |process: &usize| self.procs[*process].node.tables().ids().is_empty();
+        if self.config.database && self.alive().iter().all(has_none) {
+            self.create(first, 0);
+        }
     }
 
     fn is_database_settled(&self) -> bool {

@@ -86,7 +86,8 @@ impl World {
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
     /// the others must fit the memory for leftovers.
     pub(crate) fn check_leftovers(&self) -> Checked {
-        let process = self.alive()[0];
+        // The last processes may all have been superseded, by twins that have crashed since.
+        let Some(process) = self.alive().first().copied() else { return Ok(()) };
         // The only process that is left may never have heard of the database.
         if self.procs[process].look(self.database(), |_| ()).is_none() {
             return Ok(());

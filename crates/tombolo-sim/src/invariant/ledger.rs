@@ -66,5 +66,5 @@ fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
     let alive = world.alive();
     let had = |process: &usize| world.procs[*process].has(table, op.dot);
     let live = |process: &usize| world.procs[*process].holds(table, op);
-    alive.iter().all(had) && !alive.iter().any(live)
+    !alive.is_empty() && alive.iter().all(had) && !alive.iter().any(live)
 }
