@@ -153,7 +153,8 @@ pub enum Change<'a> {
     /// The key keeps its value with another expiry. A renewal ranks below every write
     /// that replaced the value, and does not bring it back after a delete (rule 9).
     Renew {
-        /// The value that the key shows. Only a clean-up after a node gives another one.
+        /// The value that the key shows. Only a clean-up after a node gives another one, or a
+        /// commit after the deadline of a collection.
         value: &'a [u8],
         /// The new expiry time of the value.
         expires: Option<Millis>,

@@ -5,7 +5,7 @@ use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
 use crate::error::TransactionError;
 use crate::eviction::{Neighbours, OVERHEAD, Victim};
 use crate::keyspace::Keyspace;
-use crate::lifetimes::{self, member_of};
+use crate::lifetimes::{self, Late};
 use crate::markers;
 use crate::records::{PLACES, Records};
 use crate::room::Room;
@@ -218,12 +218,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         self.make_room(changes.clone(), &|key| writes.concern(key))?;
         let now = began.max(self.now);
         let count = writes.count() + announced.map_or(0, |it| announcements::pieces(it).count());
-        let late = self.expiring_meanwhile(writes, count, began, now);
-        let in_time = changes.filter(|(record, change)| {
-            let is_late = |late: &BTreeSet<_>| {
-                member_of(record, *change).is_some_and(|key| late.contains(key))
-            };
-            !late.as_ref().is_some_and(is_late)
+        let expiring = self.expiring_meanwhile(writes, count, began, now);
+        let late = expiring.and_then(|keys| Late::new(keys, writes, self.records, began));
+        let in_time = changes.filter_map(|(record, change)| match &late {
+            Some(late) => late.change(record, change, me).map(|change| (record, change)),
+            None => Some((record, change)),
         });
         let last = match announced {
             None => self.write(now, in_time, count > 1, request),
@@ -239,7 +238,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// deadline is not after the last stamp of its commit of `count` writes at `now`.
     ///
     /// A member with such a stamp would count as a new collection that never expires. It belongs to
-    /// the old one, which is over, so it is not written at all.
+    /// the old one, which is over: see [`Late`].
     fn expiring_meanwhile<'k>(
         &self,
         writes: &'k Writes,

@@ -1,11 +1,11 @@
 //! The lifetimes that a commit adds to the writes of its transaction, and their births.
 
-use crate::encoding::{Lifetime, PartKey};
+use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::records::Records;
 use crate::transaction::Start;
 use crate::writes::{Kind, Writes};
 use std::collections::BTreeSet;
-use tombolo_core::{Change, Millis, Original, Stamp, Store, Table};
+use tombolo_core::{Change, Incarnation, Millis, Original, Stamp, Store, Table};
 
 /// Writes the lifetime again of each collection that gains a member, if that member could otherwise
 /// be somewhere without it, and never expire:
@@ -62,8 +62,71 @@ pub(crate) fn date<S: Store>(
     });
 }
 
+/// The collections whose deadline passes before the last stamp of a commit (rule 12).
+///
+/// They gain no member. A replaced value must go all the same: readers would see it if their clocks
+/// are behind the stamps, or if another island has renewed the collection.
+pub(crate) struct Late<'w> {
+    keys: BTreeSet<&'w [u8]>,
+    /// The written records of members that are stored, and that the commit does not clear.
+    stored: BTreeSet<&'w [u8]>,
+}
+
+impl<'w> Late<'w> {
+    /// Looks up the written members as they were when the transaction `began`. `None` without keys.
+    pub(crate) fn new(
+        keys: BTreeSet<&'w [u8]>,
+        writes: &'w Writes,
+        records: &dyn Records,
+        began: Millis,
+    ) -> Option<Late<'w>> {
+        if keys.is_empty() {
+            return None;
+        }
+        let parts = writes.iter().filter_map(|(record, _)| PartKey::parse(record));
+        let cleared: BTreeSet<&[u8]> =
+            parts.filter(|part| part.role == Role::Cleared).map(|part| part.key).collect();
+        let mut stored = BTreeSet::new();
+        for (record, _) in writes.iter() {
+            let Some(PartKey { role: Role::Member(of), key, name }) = PartKey::parse(record) else {
+                continue;
+            };
+            if !keys.contains(key) || cleared.contains(key) {
+                continue;
+            }
+            let found = records.collection(key, began);
+            if found.is_some_and(|found| found.of() == Some(of) && found.base(name).is_some()) {
+                stored.insert(record);
+            }
+        }
+        Some(Late { keys, stored })
+    }
+
+    /// Returns the change that the process `me` makes in place of `change`, if any.
+    pub(crate) fn change<'c>(
+        &self,
+        record: &[u8],
+        change: Change<'c>,
+        me: Incarnation,
+    ) -> Option<Change<'c>> {
+        let Change::Put { value, expires, owner } = change else { return Some(change) };
+        if !member_of(record, change).is_some_and(|key| self.keys.contains(key)) {
+            return Some(change);
+        }
+        match PartKey::parse(record)?.role {
+            // A sum keeps its earlier increments. The marks of a stream must match its entries.
+            Role::Increments(_) | Role::Member(CollectionType::Stream) => None,
+            // A renewal has the time of the old value, so the deadline covers it.
+            _ if self.stored.contains(record) => {
+                Some(Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None })
+            }
+            _ => Some(Change::Delete),
+        }
+    }
+}
+
 /// Returns the key of the collection to which a change adds a member or an increment.
-pub(crate) fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
+fn member_of<'k>(record: &'k [u8], change: Change<'_>) -> Option<&'k [u8]> {
     let part = PartKey::parse(record).filter(|part| part.role.of().is_some())?;
     matches!(change, Change::Put { value, .. } if !part.is_reset(value)).then_some(part.key)
 }

@@ -181,6 +181,12 @@ fn a_proposal_revives_no_expired_members() {
     passes(45_732_806_592_178);
 }
 
+/// A proposal replaces a member. Its deadline lies between the leader's clock and its stamps.
+#[test]
+fn a_late_commit_leaves_no_value_that_it_replaced() {
+    passes(24_998_693_949_368);
+}
+
 /// A proposal is computed while all members are linked, and committed in a split.
 #[test]
 fn a_proposal_folds_no_run() {

@@ -359,6 +359,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "later() != later()",
     },
     Mutant {
+        name: "data: a late commit leaves a value that it replaced",
+        seeds: 0,
+        file: "lifetimes.rs",
+        right: "Some(Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None })",
+        wrong: "None",
+    },
+    Mutant {
         name: "data: a proposal outlives a field that it read",
         seeds: 0,
         file: "reads.rs",
