@@ -250,6 +250,7 @@ impl World {
             stamps: (epoch, stamp(dots.first()).0)..=(epoch, last.0),
             knew,
             replaced,
+            versions: self.lifetime_versions(dots),
         };
         self.clients.history.record(commit, model);
         self.clients.by_dot.extend(dots.iter().map(|dot| (*dot, number)));

@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::violation::Checked;
 use crate::world::World;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Millis};
 use tombolo_data::encoding::Lifetime;
 use tombolo_data::{Aspect, Records, Subject};
@@ -18,6 +18,15 @@ impl World {
         let reader = self.procs[process].node.tables().reader(self.database());
         let found = reader.and_then(|reader| reader.collection(key.as_bytes(), Millis(time)));
         found.iter().flat_map(|found| found.entries()).map(|part| part.entry().dot).collect()
+    }
+
+    /// Returns the versions of the lifetimes among the writes `dots`, by key.
+    pub(super) fn lifetime_versions(&self, dots: &[Dot]) -> BTreeMap<String, u64> {
+        let versions = dots.iter().filter_map(|dot| {
+            let op = self.op(*dot);
+            lifetime_in(op).map(|it| (self.clients.workload.key_in(&op.key), it.version.0))
+        });
+        versions.collect()
     }
 
     /// Records the members that the lifetimes among the writes `dots` of a client keep alive.

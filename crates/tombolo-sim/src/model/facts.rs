@@ -4,8 +4,11 @@
 //! just alive or dead: a node must show it, must not show it, or may do either.
 
 use super::content::{Effect, Item, Member, Type};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+
+/// Milliseconds by which a lifetime may rank later than its command (rule 18).
+const MAX_LEAD: u64 = 16;
 
 /// The share of a transaction's writes that a process has taken in.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,6 +31,8 @@ pub(crate) struct Commit {
     pub(crate) knew: Vec<Known>,
     /// The transactions with a record that this one has replaced, directly or through others.
     pub(crate) replaced: BTreeSet<usize>,
+    /// The versions of the lifetimes that it wrote, by key.
+    pub(crate) versions: BTreeMap<String, u64>,
 }
 
 /// A member's value, or an increment of it.
@@ -101,6 +106,8 @@ pub(super) struct Reader<'a> {
 pub(super) struct Facts {
     pub(super) all: Vec<Fact>,
     expiries: Vec<Expiry>,
+    /// The versions of the key's lifetimes, by transaction.
+    pub(super) versions: BTreeMap<usize, u64>,
     /// True once a writer of the key lacked an earlier write of it.
     pub(super) has_forked: bool,
 }
@@ -257,6 +264,13 @@ impl Facts {
         !fact.may_be_removed && !self.may_expire(commits, fact, latest)
     }
 
+    /// Returns the time of the transaction `by`, plus the lead of its lifetime (rule 18).
+    fn ranks_at(&self, commits: &[Commit], by: usize) -> u64 {
+        let time = commits[by].time();
+        let version = self.versions.get(&by).copied().unwrap_or(time);
+        version.clamp(time, time.saturating_add(MAX_LEAD))
+    }
+
     /// Tests if the change of expiry at position `at` counts rather than the one at `other`.
     fn overrules(&self, commits: &[Commit], at: usize, other: usize) -> bool {
         let mine = self.expiries[at].by;
@@ -267,7 +281,7 @@ impl Facts {
         let is_concurrent = other < at || knew(commits, theirs, mine) == Known::No;
         // A side effect that leaves the expiry as it is writes nothing, so its time does not count.
         let is_later =
-            self.expiries[at].is_explicit && commits[theirs].time() < commits[mine].time();
+            self.expiries[at].is_explicit && self.ranks_at(commits, theirs) < commits[mine].time();
         other == at || is_concurrent && is_later
     }
 

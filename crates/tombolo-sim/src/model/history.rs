@@ -64,6 +64,9 @@ impl History {
                 key.facts.has_forked |= key.states.iter().any(|(by, _)| lacks(*by));
                 key.is_open |= key.lost_marker && key.facts.has_forked;
                 key.states.push((number, item.cloned()));
+                if let Some(version) = self.commits[number].versions.get(name) {
+                    key.facts.versions.insert(number, *version);
+                }
             }
             key.facts.record(&self.commits, Effect::clone(effect), item);
         }
