@@ -76,13 +76,15 @@ impl Packets {
 
     /// Moves all bytes of `other`, none of which were consumed, to the end.
     pub(super) fn append(&mut self, other: &mut Packets) {
-        if self.is_empty() {
+        if self.is_empty() && !other.is_empty() {
             // Writers wait for the lock of a lane's queue, so the buffers are swapped, not copied.
             return std::mem::swap(self, other);
         }
         other.parts.drain(..).for_each(|part| self.push_part(part));
         other.in_parts = 0;
-        self.tail.append(&mut other.tail);
+        self.tail.extend_from_slice(&other.tail);
+        // Also if it was empty, or a queue that is no longer used would keep its room.
+        other.clear_tail();
     }
 
     fn push_part(&mut self, part: Bytes) {
@@ -144,6 +146,27 @@ mod tests {
         };
         assert!(pass(100_000) >= 100_000);
         assert!(pass(100) <= SMALL_CAPACITY);
+    }
+
+    #[test]
+    fn a_queue_that_stays_empty_gives_up_its_room() {
+        let roomy = || Packets { tail: Vec::with_capacity(100_000), ..Packets::default() };
+        let [mut out, mut messages, mut ops] = std::array::from_fn(|_| roomy());
+        for _ in 0..2 * UNDERUSED {
+            messages.push(&Packet::Copied(vec![0; 100].into()));
+            // As in a flush, which ends when it finds both queues empty.
+            loop {
+                out.append(&mut messages);
+                out.append(&mut ops);
+                if out.is_empty() {
+                    break;
+                }
+                out.consume(out.len());
+            }
+        }
+        for queue in [out, messages, ops] {
+            assert!(queue.tail.capacity() <= SMALL_CAPACITY);
+        }
     }
 
     #[test]
