@@ -169,6 +169,7 @@ mod tests {
         let shorter = first.renewed(Millis(10), Some(Millis(30)));
         let longer = shorter.renewed(Millis(10), Some(Millis(40)));
         assert!(first < shorter && shorter < longer);
+        assert_eq!([first, shorter, longer].map(|lifetime| lifetime.version.0), [10, 11, 11]);
     }
 
     #[test]

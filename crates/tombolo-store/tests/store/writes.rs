@@ -176,6 +176,36 @@ fn a_commit_whose_last_stamps_pass_the_deadline_revives_no_collection() {
     assert!(!database.has_keys_after_the_deadline());
 }
 
+#[test]
+fn a_late_commit_replaces_a_field_until_the_deadline() {
+    // The larger hash is deleted by a clear marker.
+    for (fields, deletes) in [(1, false), (1, true), (Limits::default().step + 1, true)] {
+        let write = |at: &mut Transaction<'_>, fields: usize, value: &[u8]| {
+            for field in 0..fields {
+                at.hash_mut(b"hash")?.insert(field.to_string().as_bytes(), value, None)?;
+            }
+            at.set_expiry(b"hash", Some(moment(DEADLINE)))
+        };
+        let mut database = Database::new(&database());
+        database.write(START, |at| write(at, fields, b"old")).unwrap();
+        let draft = database.draft(|at| {
+            if deletes {
+                at.delete(b"hash")?;
+            }
+            write(at, 1, b"new")
+        });
+        let early = database.at(START).start();
+        database.at(DEADLINE).commit(draft, Order::Table).unwrap();
+        let value = {
+            let mut at = Transaction::new(&database.reader, early);
+            let mut hash = at.hash_mut(b"hash").unwrap();
+            hash.get(b"0").unwrap().map(|field| field.value().to_vec())
+        };
+        assert_eq!(value, (fields == 1).then(|| b"new".to_vec()));
+        assert!(!database.has_keys_after_the_deadline());
+    }
+}
+
 /// Hands each op to a peer's table.
 struct Peer(Database);
 

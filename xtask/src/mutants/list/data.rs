@@ -366,6 +366,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
+        name: "data: a late commit renews a value that it has cleared",
+        seeds: 0,
+        file: "lifetimes.rs",
+        right: "!keys.contains(key) || cleared.contains(key)",
+        wrong: "!keys.contains(key)",
+    },
+    Mutant {
         name: "data: a proposal outlives a field that it read",
         seeds: 0,
         file: "reads.rs",
