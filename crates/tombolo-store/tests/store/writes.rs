@@ -202,6 +202,8 @@ fn a_late_commit_replaces_a_field_until_the_deadline() {
             hash.get(b"0").unwrap().map(|field| field.value().to_vec())
         };
         assert_eq!(value, (fields == 1).then(|| b"new".to_vec()));
+        let is_stored = database.records().iter().any(|(_, value, _)| value.ends_with(b"new"));
+        assert_eq!(is_stored, value.is_some(), "no value is stored that the marker would hide");
         assert!(!database.has_keys_after_the_deadline());
     }
 }
