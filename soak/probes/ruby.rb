@@ -118,7 +118,12 @@ program "Sidekiq" do
   push = -> { Sidekiq::Client.push("class" => "Job", "args" => [1]).size }
   show("push", &push)
   pause
-  show("push", &push)
+  attempts = 0
+  show("push") do
+    # A push that has failed with UNCERTAIN may be in the queue all the same.
+    push.call if (attempts += 1) == 1 || Sidekiq::Queue.new.size < 2
+    :done
+  end
   show("size") { Sidekiq::Queue.new.size }
   show("pop") { Sidekiq.redis { |redis| redis.brpop("queue:default", 1).first } }
   show("stats") { Sidekiq::Stats.new.enqueued }
