@@ -114,6 +114,7 @@ impl<'a> Call<'a> {
                 Kind::Put(owner) => {
                     // Only a retraction tells the leader that the writes are those of a clean-up.
                     writes.extend(is_sparing.then_some(Proposed::Retract { record }));
+                    writes.extend(write.follows_delete.then_some(Proposed::Delete { record }));
                     let owner = owner.map(|owner| owner.0);
                     writes.push(Proposed::Put { record, value: &write.value, expires, owner });
                 }

@@ -68,6 +68,9 @@ pub(crate) fn date<S: Store>(
 /// are behind the stamps, or if another island has renewed the collection.
 pub(crate) struct Late<'w> {
     keys: BTreeSet<&'w [u8]>,
+    writes: &'w Writes,
+    /// The keys that the transaction has deleted by a clear marker, which may have been narrowed.
+    cleared: BTreeSet<&'w [u8]>,
     /// The written records of members that are stored, and that the commit does not clear.
     stored: BTreeSet<&'w [u8]>,
 }
@@ -99,7 +102,7 @@ impl<'w> Late<'w> {
                 stored.insert(record);
             }
         }
-        Some(Late { keys, stored })
+        Some(Late { keys, writes, cleared, stored })
     }
 
     /// Returns the change that the process `me` makes in place of `change`, if any.
@@ -113,9 +116,16 @@ impl<'w> Late<'w> {
         if !member_of(record, change).is_some_and(|key| self.keys.contains(key)) {
             return Some(change);
         }
-        match PartKey::parse(record)?.role {
-            // A sum keeps its earlier increments. The marks of a stream must match its entries.
-            Role::Increments(_) | Role::Member(CollectionType::Stream) => None,
+        let PartKey { role, key, .. } = PartKey::parse(record)?;
+        match role {
+            // A sum keeps its earlier increments. One that follows a delete has a new record.
+            Role::Increments(_) => None,
+            // The marks of a stream must match its entries, so only its deletes are made.
+            Role::Member(CollectionType::Stream) => {
+                let was_deleted =
+                    self.cleared.contains(key) || self.writes.get(record)?.follows_delete;
+                was_deleted.then_some(Change::Delete)
+            }
             // A renewal has the time of the old value, so the deadline covers it.
             _ if self.stored.contains(record) => {
                 Some(Change::Renew { value, expires, owner: owner.unwrap_or(me), original: None })

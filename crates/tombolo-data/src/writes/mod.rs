@@ -1,6 +1,8 @@
 //! The writes that a transaction has gathered, and its collections as these writes leave them.
 
 mod copies;
+#[cfg(test)]
+mod tests;
 
 use crate::encoding::{CollectionType, Lifetime, PartKey, Role};
 use crate::records::{Collection, ORDERED};
@@ -20,6 +22,8 @@ pub(crate) struct Write {
     pub(crate) kind: Kind,
     pub(crate) value: Vec<u8>,
     pub(crate) expires: Option<Millis>,
+    /// True for the record of a stream that the transaction had deleted before this write.
+    pub(crate) follows_delete: bool,
     /// True if the write is not applied to the transaction's copy of its collection yet.
     is_pending: bool,
     /// Number of the writes of the transaction before this one, replaced ones included.
@@ -335,6 +339,11 @@ impl Writes {
             self.replaced.push((at, write.clone()));
         }
         self.bytes -= write.size(record);
+        // The proposal of a clean-up has a retraction before every put.
+        if known.is_some() && is_part && write.kind == Kind::Delete && self.is_spared.is_none() {
+            let role = PartKey::parse(record).map(|part| part.role);
+            write.follows_delete = role == Some(Role::Member(CollectionType::Stream));
+        }
         let arrives =
             |kind, value: &[u8]| kind != Kind::Delete && Subject::arrival(record, value).is_some();
         if known.is_some() && arrives(kind, value) {
@@ -571,30 +580,5 @@ fn touch(
         let is_alike = touched.pending.is_empty() || touched.role == Some(part.role);
         touched.role = is_alike.then_some(part.role);
         touched.pending.push(at);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Kind, Writes};
-
-    fn put_in_attempt(writes: &mut Writes, value: u8) {
-        let outer = writes.begin_attempt();
-        writes.set(b"k", false, Kind::Put(None), &[value], None);
-        writes.end_attempt(outer);
-    }
-
-    #[test]
-    fn attempts_keep_only_the_value_that_a_rollback_needs() {
-        let mut writes = Writes::default();
-        put_in_attempt(&mut writes, 0);
-        let outer = writes.begin_attempt();
-        (1..100).for_each(|value| put_in_attempt(&mut writes, value));
-        assert_eq!(writes.replaced.len(), 1);
-        writes.roll_back();
-        writes.end_attempt(outer);
-        assert_eq!(writes.get(b"k").unwrap().value, [0]);
-        put_in_attempt(&mut writes, 1);
-        assert!(writes.replaced.is_empty());
     }
 }

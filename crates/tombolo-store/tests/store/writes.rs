@@ -4,7 +4,8 @@ use proptest::prelude::*;
 use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
 use tombolo_data::time::moment;
 use tombolo_data::{
-    Call, Draft, Keyspace, Order, Outbox, Pressure, Rules, Transaction, TransactionError, Writer,
+    Call, Draft, Keyspace, NewId, Order, Outbox, Pressure, Rules, StreamId, Transaction,
+    TransactionError, Writer,
 };
 use tombolo_store::{ConcurrentStore, Reader, Records};
 
@@ -65,6 +66,20 @@ impl Database {
         let mut transaction = Transaction::optimistic(&self.reader, start);
         run(&mut transaction).unwrap();
         transaction.finish()
+    }
+
+    fn commit_late(&mut self, draft: Draft) {
+        self.at(DEADLINE).commit(draft, Order::Table).unwrap();
+    }
+
+    fn propose_late(&mut self, draft: Draft) {
+        let mut argument = Vec::new();
+        let call = Call::of_proposal(draft, &mut argument);
+        let serve = |at: &mut Transaction<'_>| {
+            call.run(at, call.built_in().unwrap()).unwrap();
+            Ok(())
+        };
+        self.write(DEADLINE, serve).unwrap();
     }
 
     fn has_keys_after_the_deadline(&mut self) -> bool {
@@ -146,20 +161,15 @@ fn a_commit_after_the_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
     database.write(START, expiring).unwrap();
     let draft = database.draft(|at| extend(at, b"late"));
-    database.at(DEADLINE).commit(draft, Order::Table).unwrap();
+    database.commit_late(draft);
     assert!(!database.has_keys_after_the_deadline());
 }
 
 #[test]
 fn a_proposal_that_reaches_the_leader_after_its_own_deadline_revives_no_collection() {
     let mut database = Database::new(&database());
-    let mut argument = Vec::new();
-    let call = Call::of_proposal(database.draft(expiring), &mut argument);
-    let serve = |at: &mut Transaction<'_>| {
-        call.run(at, call.built_in().unwrap()).unwrap();
-        Ok(())
-    };
-    database.write(DEADLINE, serve).unwrap();
+    let draft = database.draft(expiring);
+    database.propose_late(draft);
     assert!(!database.has_keys_after_the_deadline());
 }
 
@@ -195,7 +205,7 @@ fn a_late_commit_replaces_a_field_until_the_deadline() {
             write(at, 1, b"new")
         });
         let early = database.at(START).start();
-        database.at(DEADLINE).commit(draft, Order::Table).unwrap();
+        database.commit_late(draft);
         let value = {
             let mut at = Transaction::new(&database.reader, early);
             let mut hash = at.hash_mut(b"hash").unwrap();
@@ -205,6 +215,39 @@ fn a_late_commit_replaces_a_field_until_the_deadline() {
         let is_stored = database.records().iter().any(|(_, value, _)| value.ends_with(b"new"));
         assert_eq!(is_stored, value.is_some(), "no value is stored that the marker would hide");
         assert!(!database.has_keys_after_the_deadline());
+    }
+}
+
+/// Adds an entry and a group to a stream.
+fn fill_stream(at: &mut Transaction<'_>, ms: u64) -> Done {
+    let mut stream = at.stream_mut(b"stream")?;
+    stream.add(NewId::At(ms), [&b"field"[..], b"value"].into_iter())?;
+    stream.create_group(b"group", StreamId::default(), None).map(drop)
+}
+
+#[test]
+fn a_late_commit_removes_from_a_stream_only_what_it_has_deleted() {
+    for finish in [Database::commit_late, Database::propose_late] {
+        for (entries, deletes) in [(1, false), (1, true), (Limits::default().step as u64, true)] {
+            let mut database = Database::new(&database());
+            database
+                .write(START, |at| (1..=entries).try_for_each(|ms| fill_stream(at, ms)))
+                .unwrap();
+            let draft = database.draft(|at| {
+                if deletes {
+                    at.delete(b"stream")?;
+                    fill_stream(at, 1)?;
+                }
+                fill_stream(at, 2)?;
+                at.set_expiry(b"stream", Some(moment(DEADLINE)))
+            });
+            let early = database.at(START).start();
+            finish(&mut database, draft);
+            let stream = Transaction::new(&database.reader, early).stream(b"stream").unwrap();
+            let left = (stream.exists(), stream.len(), stream.entries_added());
+            assert_eq!(left, if deletes { (false, 0, 0) } else { (true, 1, 1) });
+            assert!(!database.has_keys_after_the_deadline());
+        }
     }
 }
 

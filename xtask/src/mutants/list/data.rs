@@ -366,6 +366,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
+        name: "data: a late commit leaves an entry that it deleted",
+        seeds: 0,
+        file: "lifetimes.rs",
+        right: "was_deleted.then_some(Change::Delete)",
+        wrong: "None",
+    },
+    Mutant {
+        name: "data: a late proposal leaves an entry that it deleted",
+        seeds: 0,
+        file: "call.rs",
+        right: "write.follows_delete.then_some(",
+        wrong: "false.then_some(",
+    },
+    Mutant {
         name: "data: a late commit renews a value that it has cleared",
         seeds: 0,
         file: "lifetimes.rs",
