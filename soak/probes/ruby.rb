@@ -118,11 +118,14 @@ program "Sidekiq" do
   push = -> { Sidekiq::Client.push("class" => "Job", "args" => [1]).size }
   show("push", &push)
   pause
-  attempts = 0
+  uncertain = false
   show("push") do
     # A push that has failed with UNCERTAIN may be in the queue all the same.
-    push.call if (attempts += 1) == 1 || Sidekiq::Queue.new.size < 2
-    :done
+    jobs = uncertain ? Sidekiq::Queue.new.to_a : []
+    jobs.size < 2 ? push.call : jobs.first.jid.size
+  rescue StandardError => error
+    uncertain ||= !error.message.include?("TRYAGAIN")
+    raise
   end
   show("size") { Sidekiq::Queue.new.size }
   show("pop") { Sidekiq.redis { |redis| redis.brpop("queue:default", 1).first } }
