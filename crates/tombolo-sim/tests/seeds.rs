@@ -55,6 +55,7 @@ fn the_oracles_allow_what_the_rules_do() {
         (233_502_066_331_116, "a paused table notices the absence of a member late"),
         (24_998_693_944_612, "the last two processes tell each other that they are superseded"),
         (52_118_860_790_752, "the lead of a shortened lifetime ties it with a later command"),
+        (50_507_958_349_032, "a full node reclaims a lifetime while a member is on its way"),
     ];
     for (seed, case) in rare {
         let failure = run_seed(seed, 600, false).failure;

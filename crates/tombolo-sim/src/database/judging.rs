@@ -289,6 +289,13 @@ impl World {
         let deletes = dots.iter().copied().filter(|dot| self.op(*dot).value.is_none());
         let markers: Vec<Dot> = deletes.filter(|dot| is_marker(self.op(*dot))).collect();
         self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
+        let ends_lifetime =
+            |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Lifetime;
+        let reclaims: Vec<Dot> =
+            markers.into_iter().filter(|it| ends_lifetime(self.op(*it))).collect();
+        for key in self.keys_written(&reclaims) {
+            self.clients.history.reclaimed_early(&key, &knows);
+        }
     }
 
     /// Tests if the writes `dots`, which made room, replace no record that readers see. `after` is

@@ -110,6 +110,8 @@ pub(super) struct Facts {
     pub(super) versions: BTreeMap<usize, u64>,
     /// True once a writer of the key lacked an earlier write of it.
     pub(super) has_forked: bool,
+    /// The knowledge of each process that reclaimed a lifetime without waiting for every member.
+    pub(super) early_reclaimers: Vec<Vec<Known>>,
 }
 
 /// Returns the knowledge that the writer of transaction `by` had of transaction `of`.
@@ -404,7 +406,16 @@ impl Facts {
             && writes().any(|write| write.expires.is_some_and(|at| at <= latest))
     }
 
-    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact) -> Verdict {
+    /// Tests if a process lacked a write that stored the fact, when it reclaimed a lifetime early.
+    fn was_missed(&self, fact: &Fact) -> bool {
+        self.early_reclaimers.iter().any(|knows| {
+            let lacks = |by: &usize| knows.get(*by) != Some(&Known::Wholly);
+            lacks(&fact.by) || fact.summed_by.iter().any(lacks)
+        })
+    }
+
+    /// Judges a fact. Unless the key `is_whole`, the reader may lack a reclaimed lifetime.
+    pub(super) fn verdict(&self, reader: &Reader<'_>, fact: &Fact, is_whole: bool) -> Verdict {
         let commits = reader.commits;
         if fact.is_removed_for(commits, reader.knows) {
             return Verdict::Removed;
@@ -414,10 +425,13 @@ impl Facts {
         }
         let is_over = fact.expires.is_some_and(|deadline| deadline <= reader.time);
         let ends = |at: usize| self.has_ended(reader, at, fact);
-        if is_over && fact.renewed_by.is_empty()
-            || fact.is_part() && (0..self.expiries.len()).any(ends)
-        {
+        if is_over && fact.renewed_by.is_empty() {
             return Verdict::Expired;
+        }
+        if fact.is_part() && (0..self.expiries.len()).any(ends) {
+            // A late member shows until a sync restores the lifetime that its writer has kept.
+            let may_show = !is_whole && self.was_missed(fact);
+            return if may_show { Verdict::Open } else { Verdict::Expired };
         }
         // After an alteration, the winner may be the older value, and end with an earlier deadline.
         let epoch = |it: &Fact| commits[it.by].stamps.start().0;

@@ -91,6 +91,12 @@ impl History {
         key.is_open |= key.facts.has_forked;
     }
 
+    /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key,
+    /// without waiting for every member.
+    pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Known]) {
+        self.keys.entry(key.to_string()).or_default().facts.early_reclaimers.push(knows.to_vec());
+    }
+
     /// Tests if a process which `knows` these transactions lacks a write of a key.
     pub(crate) fn lacks_write(&self, key: &str, knows: &[Known]) -> bool {
         let mut states = self.keys.get(key).into_iter().flat_map(|key| &key.states);
@@ -169,7 +175,7 @@ impl History {
             let item = shown.keys.get(name);
             let is_whole = !observer.unrestored.contains(name);
             let serial = if is_whole { key.check_serial(observer, item) } else { Ok(()) };
-            let checked = serial.and_then(|()| key.check(&reader, item));
+            let checked = serial.and_then(|()| key.check(&reader, item, is_whole));
             checked.map_err(|(rule, text)| (rule, format!("{name} is {item:?}, but {text}")))?;
         }
         Ok(())
@@ -203,9 +209,18 @@ impl Key {
     }
 
     /// Checks the merge rules.
-    fn check(&self, reader: &Reader<'_>, item: Option<&Item>) -> Result<(), Broken> {
-        let judged: Vec<(&Fact, Verdict)> =
-            self.facts.all.iter().map(|fact| (fact, self.facts.verdict(reader, fact))).collect();
+    fn check(
+        &self,
+        reader: &Reader<'_>,
+        item: Option<&Item>,
+        is_whole: bool,
+    ) -> Result<(), Broken> {
+        let judged: Vec<(&Fact, Verdict)> = self
+            .facts
+            .all
+            .iter()
+            .map(|fact| (fact, self.facts.verdict(reader, fact, is_whole)))
+            .collect();
         for (fact, _) in judged.iter().filter(|(_, verdict)| *verdict == Verdict::Stays) {
             let is_covered = item.is_some_and(|item| {
                 item.of < fact.of || item.of == fact.of && item.position(&fact.name).is_some()
