@@ -123,6 +123,7 @@ impl World {
         freed.extend(evictions.iter().filter(|dot| self.frees_only(&before, &model, &[**dot])));
         self.note_freed(&freed);
         self.note_freed_early(process, &freed);
+        self.note_lifetimes_given_up(process, &freed);
         // The lifetime of a key that is shown may only go together with that key.
         let is_of_shown = |dot: &Dot| {
             let record = &self.op(*dot).key;
@@ -289,10 +290,15 @@ impl World {
         let deletes = dots.iter().copied().filter(|dot| self.op(*dot).value.is_none());
         let markers: Vec<Dot> = deletes.filter(|dot| is_marker(self.op(*dot))).collect();
         self.keys_written(&markers).iter().for_each(|key| self.clients.history.lost_marker(key));
+    }
+
+    /// Records the lifetimes that the writes `dots` have reclaimed to make room.
+    fn note_lifetimes_given_up(&mut self, process: usize, dots: &[Dot]) {
+        let knows = self.knowledge(process);
         let ends_lifetime =
             |op: &Op| op.is_reclaim() && Subject::of(&op.key).aspect == Aspect::Lifetime;
         let reclaims: Vec<Dot> =
-            markers.into_iter().filter(|it| ends_lifetime(self.op(*it))).collect();
+            dots.iter().copied().filter(|it| ends_lifetime(self.op(*it))).collect();
         for key in self.keys_written(&reclaims) {
             self.clients.history.reclaimed_early(&key, &knows);
         }

@@ -110,7 +110,7 @@ pub(super) struct Facts {
     pub(super) versions: BTreeMap<usize, u64>,
     /// True once a writer of the key lacked an earlier write of it.
     pub(super) has_forked: bool,
-    /// The knowledge of each process that reclaimed a lifetime without waiting for every member.
+    /// The knowledge of each process that reclaimed a lifetime to make room.
     pub(super) early_reclaimers: Vec<Vec<Known>>,
 }
 

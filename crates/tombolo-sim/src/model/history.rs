@@ -91,8 +91,8 @@ impl History {
         key.is_open |= key.facts.has_forked;
     }
 
-    /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key,
-    /// without waiting for every member.
+    /// Records that a process which `knows` these transactions has reclaimed the lifetime of a key
+    /// to make room.
     pub(crate) fn reclaimed_early(&mut self, key: &str, knows: &[Known]) {
         self.keys.entry(key.to_string()).or_default().facts.early_reclaimers.push(knows.to_vec());
     }
