@@ -113,12 +113,12 @@ pub struct Status {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Verdict {
-    /// This node has not joined a cluster yet, nor begun one, and serves no table.
+    /// This node has not joined a cluster yet, nor begun one, and serves at most its strict tables.
     #[default]
     Joining,
     /// No other member is known.
     Alone,
-    /// Every member is linked with every other, and every table is complete.
+    /// Every member is linked with every other and filled, and every table is complete here.
     Whole,
     /// Every member is linked with every other; some table is still being synced.
     Converging,

@@ -280,6 +280,19 @@ fn the_first_sync_of_a_table_can_be_watched() {
 }
 
 #[test]
+fn a_cluster_is_not_whole_while_another_node_is_being_filled() {
+    let first = Node::start("n1", &["--sync-rate", "64KB"]);
+    first.wait_until_ready();
+    let fill = "for i = 1, 10000 do redis.call('SET', i, string.rep('x', 1000)) end";
+    first.call(&["EVAL", fill, "0"]);
+    let _second = Node::start("n2", &["--join", &first.cluster()]);
+    wait_until("n1 names n2", || {
+        let (code, out, _) = run(&first, &["status"]);
+        code == 1 && out.contains("converging: n2 is being filled")
+    });
+}
+
+#[test]
 fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
     let node = Node::start("solo", &[]);
     node.wait_until_ready();

@@ -57,12 +57,13 @@ pub(crate) fn of(
     snapshots: Option<&Keeper>,
 ) -> Status {
     // Read under one hold of the lock, so that members, links and tables are consistent.
-    let (known, link_views, table_views, leader, rehearsing, joined) = {
+    let (known, link_views, table_views, unfilled, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
         let all = engine.upgrade().listed(node.members());
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
-        (all, node.link_views(), table_views(engine, &node), leader, node.is_rehearsing(), joined)
+        let views = table_views(engine, &node);
+        (all, node.link_views(), views, unfilled(&node), leader, node.is_rehearsing(), joined)
     };
     let names = Names::of(&known);
     let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
@@ -72,7 +73,7 @@ pub(crate) fn of(
     let tables = fragments::grouped(table_views.iter().filter_map(table).collect());
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
-    let judged = joined.then(|| verdict::of(&members, &tables, steady_moment()));
+    let judged = joined.then(|| verdict::of(&members, &tables, &unfilled, steady_moment()));
     let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
@@ -130,6 +131,12 @@ fn table_views(engine: &Engine, node: &Node<Host>) -> Vec<TableView> {
         .collect()
 }
 
+/// Returns the names of the linked nodes that are being filled.
+fn unfilled(node: &Node<Host>) -> Vec<String> {
+    let peers = node.link_views().into_iter().map(|link| link.peer);
+    peers.filter(|peer| node.is_being_filled(peer.incarnation())).map(|peer| peer.name).collect()
+}
+
 fn freshness(engine: &Engine) -> tombolo_status::Freshness {
     engine.membership().freshness(engine.driver(), engine.links(), &engine.tables().synced())
 }
@@ -154,7 +161,7 @@ fn started(process: &NodeId) -> SystemTime {
 
 fn joining(engine: &Engine) -> (Verdict, String) {
     let name = &engine.me().name;
-    (Verdict::Joining, format!("joining: {name} serves nobody until it is in a cluster"))
+    (Verdict::Joining, format!("joining: {name} is in no cluster yet"))
 }
 
 /// The clocks of this node and the linked ones, this node's first.

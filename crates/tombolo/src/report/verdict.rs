@@ -6,9 +6,11 @@ use tombolo_core::some_of;
 use tombolo_core::{Evidence, MemberState};
 use tombolo_status::{MemberStatus, StrictStatus, TableStatus, Verdict};
 
+/// Judges the cluster. `unfilled` has the names of the linked nodes that are being filled.
 pub(crate) fn of(
     members: &[MemberStatus],
     tables: &[TableStatus],
+    unfilled: &[String],
     now: SystemTime,
 ) -> (Verdict, String) {
     let here: Vec<&MemberStatus> =
@@ -45,11 +47,13 @@ pub(crate) fn of(
         table.conflict.as_ref().map(|conflict| format!("table {} is {conflict}", table.name))
     }));
     // The most severe state comes first, because the first one with findings is the verdict.
-    let findings: [(Verdict, Vec<String>); 4] = [
+    let findings: [(Verdict, Vec<String>); 5] = [
         (Verdict::Split, split.collect()),
         (Verdict::Down, ended.collect()),
         (Verdict::Converging, incomplete.chain(catching_up).collect()),
         (Verdict::Apart, apart.collect()),
+        // Last, because a table that is kept apart may be the reason.
+        (Verdict::Converging, unfilled.iter().map(|it| format!("{it} is being filled")).collect()),
     ];
     if let Some((verdict, found)) = findings.into_iter().find(|(_, found)| !found.is_empty()) {
         return (verdict, format!("{verdict}: {}", some_of(&found)));
@@ -204,7 +208,7 @@ mod tests {
                 member("n2", MemberState::Up, Evidence::None),
                 member("n3", MemberState::Down, evidence),
             ];
-            of(&members, &[], at(13_000))
+            of(&members, &[], &[], at(13_000))
         };
         for evidence in [Evidence::None, Evidence::Closed, Evidence::Refused] {
             let (verdict, line) = told(evidence);
@@ -223,7 +227,7 @@ mod tests {
                 let member = member(name, MemberState::Up, Evidence::None);
                 MemberStatus { address: address.to_owned(), linked_to: Vec::new(), ..member }
             });
-            of(&members.collect::<Vec<_>>(), &[], at(13_000)).1
+            of(&members.collect::<Vec<_>>(), &[], &[], at(13_000)).1
         };
         let line = told(["10.0.0.1:7381", "10.0.0.2:7381"]);
         assert!(line.ends_with("hear each other (10.0.0.1:7381, 10.0.0.2:7381)"), "{line}");
@@ -238,7 +242,7 @@ mod tests {
             let linked_to = island.iter().map(|&name| name.to_owned()).collect();
             MemberStatus { linked_to, ..member(name, MemberState::Up, Evidence::None) }
         });
-        assert_eq!(of(&members, &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
+        assert_eq!(of(&members, &[], &[], at(13_000)).1, "split: n1, n2 cannot hear n3, n4");
     }
 
     #[test]
@@ -246,7 +250,7 @@ mod tests {
         let mut members = vec![member("n1", MemberState::Up, Evidence::None)];
         let pod = |number| member(&format!("pod-{number}"), MemberState::Down, Evidence::Refused);
         members.extend((0..900).map(pod));
-        let (_, line) = of(&members, &[], at(13_000));
+        let (_, line) = of(&members, &[], &[], at(13_000));
         assert!(line.len() < 500 && line.ends_with(", and 895 more"), "{line}");
     }
 }

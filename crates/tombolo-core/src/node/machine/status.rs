@@ -144,6 +144,13 @@ impl<T: Tables> Node<T> {
         self.cx.catalog.fragments(self.id_of(name)).iter().map(|id| self.view(*id)).collect()
     }
 
+    /// Returns true if a linked peer shares a table with this node, and has not yet said that its
+    /// own copy is open.
+    pub fn is_being_filled(&self, peer: Incarnation) -> bool {
+        let is_shared = |id: &TableId| self.replication[*id].peers().any(|it| it == peer);
+        self.cx.catalog.ids().filter(is_shared).any(|id| !self.leaders.open_copies(id)(peer))
+    }
+
     fn view(&self, id: TableId) -> TableView {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
