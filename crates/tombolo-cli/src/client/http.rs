@@ -159,6 +159,7 @@ impl Transport for Wire {
         let written = self.socket.write_all(&self.buffers.output()[..amount]);
         if let Err(error) = written.and_then(|()| self.socket.flush()) {
             self.unsent.get_or_init(|| error);
+            self.socket.drop_unsent();
         }
         Ok(())
     }

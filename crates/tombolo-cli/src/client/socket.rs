@@ -33,10 +33,17 @@ impl Socket {
     pub(super) fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.tcp().set_read_timeout(Some(timeout))
     }
+
+    /// Gives up what a failed write has left behind, so that a response can still be read.
+    pub(super) fn drop_unsent(&mut self) {
+        self.0.drop_unsent();
+    }
 }
 
 trait Stream: Read + Write + Debug + Send + Sync {
     fn tcp(&self) -> &TcpStream;
+
+    fn drop_unsent(&mut self) {}
 }
 
 impl Stream for TcpStream {
@@ -48,6 +55,11 @@ impl Stream for TcpStream {
 impl Stream for Secured {
     fn tcp(&self) -> &TcpStream {
         self.get_ref()
+    }
+
+    // `rustls` sends its buffer before each read, and would fail again.
+    fn drop_unsent(&mut self) {
+        while self.conn.write_tls(&mut io::sink()).is_ok_and(|count| count > 0) {}
     }
 }
 
