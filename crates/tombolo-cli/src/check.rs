@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use serde::Deserialize;
-use tombolo::status::{Risk, Verdict};
+use tombolo::status::{Risk, StrictStatus, Verdict};
 use tombolo_server::resp::acl::AclFile;
 use tombolo_tls::{MutualTls, Tls};
 
@@ -88,6 +88,7 @@ struct Report {
     cluster: String,
     version: String,
     verdict: Verdict,
+    strict: Option<StrictStatus>,
     /// `None` from a release that knows no risks.
     risks: Option<Vec<Risk>>,
 }
@@ -95,7 +96,7 @@ struct Report {
 /// Prints the risks that a node names, and returns their number.
 fn print_risks(api: &Api) -> Result<usize, ApiError> {
     let report: Report = api.get("status")?;
-    let Report { name, cluster, version, verdict, risks } = report;
+    let Report { name, cluster, version, verdict, strict, risks } = report;
     let risks = risks.ok_or_else(|| {
         ApiError::NoNode(format!(
             "{name} runs Tombolo {version}, which names no risks. Ask a node of this release"
@@ -106,6 +107,9 @@ fn print_risks(api: &Api) -> Result<usize, ApiError> {
     }
     if matches!(verdict, Verdict::Down | Verdict::Split) {
         print_line(format!("{name} does not reach every member: check again when it does"));
+    }
+    if strict.is_some_and(|group| group.has_fault()) {
+        print_line(format!("the strict tables have a fault on {name}: see `tombolo status`"));
     }
     let found = match risks.len() {
         0 => "no known risk".to_owned(),

@@ -188,6 +188,7 @@ fn a_survivor_stays_ready_without_a_majority_and_can_be_recovered() {
     wait_until("no majority", || group(&one).unavailable.is_some());
     assert_eq!(one.request("GET", "/ready").code, 200);
     assert!(operate(&one, &["status"]).1.contains("strict tables have no majority here"));
+    assert!(operate(&one, &["check"]).1.contains("the strict tables have a fault on n1"));
     assert!(format!("{:?}", one.call(&["INFO", "tombolo"])).contains("strict_available:0"));
     assert!(format!("{:?}", one.call(&["TOMBOLO", "STATUS"])).contains("unavailable"));
 
