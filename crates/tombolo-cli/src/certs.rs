@@ -149,6 +149,6 @@ fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
         File::create_new(file)?;
         new.keep()
     });
-    written
-        .with_context(|| format!("cannot write {}; an old one is never replaced", file.display()))
+    let file = file.display();
+    written.with_context(|| format!("cannot write {file}; an old one must be moved away first"))
 }
