@@ -45,6 +45,8 @@ pub struct Cluster {
     rush_begins: Notify,
     /// Notified just before a fault ends.
     pub mending: Notify,
+    /// Held while a value of ballast is written. A scene takes it to keep the links free.
+    pub ballast: tokio::sync::Mutex<()>,
     /// True once a client has tried to change a user.
     pub has_users: Cell<bool>,
     /// True once the clients are to stop.
@@ -110,6 +112,7 @@ impl Cluster {
             rush_ends: Cell::default(),
             rush_begins: Notify::new(),
             mending: Notify::new(),
+            ballast: tokio::sync::Mutex::new(()),
             has_users: Cell::new(false),
             is_over: Cell::new(false),
         }))

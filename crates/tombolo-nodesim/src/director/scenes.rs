@@ -51,6 +51,8 @@ impl Director {
 
     async fn write_beside(&mut self, follower: &'static Node, other: &'static Node) -> Outcome<()> {
         let [state, jobs] = ["state", "jobs"].map(|key| format!("{key}:{}", chance::any()));
+        // A value of ballast can fill a simulated link for a second each way, with no node frozen.
+        let no_ballast = self.cluster.ballast.lock().await;
         let mut writer = self.client_of(other, 2).await?;
         let mut reader = self.client_of(follower, 2).await?;
         let leavers = [self.client_of(follower, 2).await?, self.client_of(follower, 2).await?];
@@ -74,6 +76,7 @@ impl Director {
             let text = format!("{} answers {set:?} after {:?}", other.name(), now() - began);
             fail(Promise::Pauses, text);
         }
+        drop(no_ballast);
         writer.ask(&format!("RPUSH {jobs} job")).await?;
         sleep(chance::millis(0..one_of([500, 10_000]))).await;
         // Its link may have ended by now, so that this write does not wait in its socket.

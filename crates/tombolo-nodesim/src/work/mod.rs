@@ -226,6 +226,7 @@ pub async fn ballast(cluster: &'static Cluster) {
         let Ok(mut client) = Client::connect(cluster, node).await else { continue };
         let value = "x".repeat(chance::within(100_000..1_000_000) as usize);
         if client.select(1).await.is_ok() {
+            let _writing = cluster.ballast.lock().await;
             let _ = client.last_of(Batch::of(["SET", "ballast", &value])).await;
         }
     }
