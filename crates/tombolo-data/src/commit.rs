@@ -228,9 +228,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             None => self.write(now, in_time, count > 1, request),
             Some(all) => self.write(now, announcements::around(all, in_time), true, request),
         };
-        for found in writes.shrunk().filter_map(|key| self.records.collection(key, now)) {
-            self.keyspace.cleaner.note(&*found, now);
-        }
+        writes.shrunk().for_each(|key| self.keyspace.cleaner.note(key, self.records, now));
         Ok(last)
     }
 
@@ -432,9 +430,9 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if self.may_write(Order::Table).is_err() {
             return;
         }
-        let goal = self.held().saturating_sub(victims.iter().map(|victim| victim.bytes).sum());
+        let goal = self.records.bytes().saturating_sub(victims.iter().map(|it| it.bytes).sum());
         for _ in 0..ROUNDS {
-            let missing = self.held().saturating_sub(goal);
+            let missing = self.records.bytes().saturating_sub(goal);
             if missing == 0 {
                 return;
             }
@@ -467,7 +465,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let is_merging = self.table.is_catching_up() && self.table.progress().next().is_some();
         self.keyspace.evictor.merged = is_merging.then(|| self.table.seen());
-        let before = self.held();
+        let mut freed = 0;
         let mut displaced = 0;
         let mut evicted = 0;
         let mut has_freed = false;
@@ -476,9 +474,10 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         let mut fruitless = 0;
         let mut searched = 0;
         for _ in 0..ROUNDS {
-            let freed = before.saturating_sub(self.held()) + displaced;
-            let missing = wanted.saturating_sub(freed).max(self.room().excess(bytes));
+            let missing = wanted.saturating_sub(freed + displaced).max(self.room().excess(bytes));
+            let stored = self.records.bytes();
             if missing > 0 && self.free_leftovers(missing, spared) {
+                freed += stored.saturating_sub(self.records.bytes());
                 has_freed = true;
                 continue;
             }
@@ -494,6 +493,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             {
                 break;
             }
+            let held = self.held();
             let mut transaction = self.begin_upkeep();
             // Other tables share the node's limit, but not this table's own.
             let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
@@ -502,6 +502,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             // Deletes and resets always pass, so this commit does not evict in turn.
             let done = self.commit_for(transaction.finish(), None);
             debug_assert!(done.is_ok(), "an eviction needs no room");
+            freed += held.saturating_sub(self.held());
             evicted += step.keys;
             searched += step.searched;
             displaced += step.displaced;
@@ -511,7 +512,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         evicted > 0 || displaced > 0 || has_freed
     }
 
-    /// Bytes of the records, without the lifetimes that are about to be deleted.
+    /// Bytes of the records, without the leftovers that are about to be deleted.
     fn held(&self) -> usize {
         self.records.bytes().saturating_sub(self.keyspace.cleaner.noted_bytes())
     }

@@ -176,14 +176,14 @@ impl<S: Store> Writer<'_, '_, S> {
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // The node measures its memory only now and then. The writes until then need leftovers too.
         let step = (bytes / OVERHEAD).clamp(1, MOST_FREED);
+        let limits = Limits { max_drift, step, ..usual };
         let due = Millis(self.now.0.saturating_sub(max_drift));
         for _ in 0..ATTEMPTS {
             // The keys that a round has left may have nothing to free. That is no reason to evict.
             let is_last = !self.keyspace.cleaner.has_work();
             let has_dead = self.keyspace.rules.has_collections
-                && self.keyspace.cleaner.find_dead(self.records, due, step, is_spared);
-            let has_freed =
-                has_dead && self.clean(Some(Limits { max_drift, step, ..usual }), is_spared);
+                && self.keyspace.cleaner.find_dead(self.records, due, &limits, is_spared);
+            let has_freed = has_dead && self.clean(Some(limits), is_spared);
             if has_freed || is_last {
                 return has_freed;
             }

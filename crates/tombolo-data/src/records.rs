@@ -264,8 +264,9 @@ pub trait Collection: Send + Sync {
     /// Approximate memory of the collection, in bytes.
     fn bytes(&self) -> usize;
 
-    /// The share of [`Records::bytes`] that a collection without members has for its lifetime.
-    fn lifetime_bytes(&self) -> usize;
+    /// The share of [`Records::bytes`] that a collection without members has for itself, its
+    /// lifetime and its resets.
+    fn leftover_bytes(&self) -> usize;
 
     /// Raises the collection's usage level: see [`Records::note_use`].
     fn note_use(&self);

@@ -10,7 +10,8 @@ use crate::leftovers::{self, Visit, Waiting};
 use crate::records::{Collection, Due, Records};
 use crate::transaction::Transaction;
 use crate::value::shown_type;
-use std::{collections::BTreeSet, mem, sync::Arc};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{mem, sync::Arc};
 use tombolo_core::{Entry, Limits, Millis, Store, Table, VersionVector};
 
 /// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
@@ -141,9 +142,10 @@ pub(crate) struct Cleaner {
     last_round: Millis,
     /// The cursor at which the next round goes on searching.
     cursor: u64,
-    /// The keys under which this node's writes have left something, for the next round.
-    noted: BTreeSet<Box<[u8]>>,
-    /// Bytes of the lifetimes of the noted keys that have no members.
+    /// The keys under which this node's writes have left something, for the next round. Those
+    /// without members have the bytes of their leftovers.
+    noted: BTreeMap<Box<[u8]>, usize>,
+    /// The sum of these bytes.
     noted_bytes: usize,
     /// The last expired key that a round has taken on, and true if this node was the leader then.
     last_due: Option<(Due, bool)>,
@@ -153,15 +155,24 @@ pub(crate) struct Cleaner {
 }
 
 impl Cleaner {
-    /// Notes a collection that this node has written to, if it has leftovers.
-    pub(crate) fn note(&mut self, found: &dyn Collection, now: Millis) {
-        if self.noted.len() < MOST_NOTED
-            && leftovers::has_any(found, now)
-            && self.noted.insert(found.key().into())
-            && found.of().is_none()
-        {
-            self.noted_bytes += found.lifetime_bytes();
+    /// Notes a key from which this node has removed a record, if it has leftovers now.
+    pub(crate) fn note(&mut self, key: &[u8], records: &dyn Records, now: Millis) {
+        self.noted_bytes -= self.noted.remove(key).unwrap_or(0);
+        let Some(found) = records.collection(key, now) else { return };
+        if self.noted.len() < MOST_NOTED && leftovers::has_any(&*found, now) {
+            let bytes = if found.of().is_none() { found.leftover_bytes() } else { 0 };
+            self.noted.insert(key.into(), bytes);
+            self.noted_bytes += bytes;
         }
+    }
+
+    /// Adds the noted keys to the round, except those that are spared.
+    fn take_noted(&mut self, is_spared: &dyn Fn(&[u8]) -> bool) {
+        let noted = mem::take(&mut self.noted).into_iter();
+        let (spared, taken) = noted.partition(|(key, _)| is_spared(key));
+        self.noted = spared;
+        self.keys.extend(taken.into_keys());
+        self.noted_bytes = self.noted.values().sum();
     }
 
     /// Approximate number of bytes that the next round frees without a further delete.
@@ -199,15 +210,14 @@ impl Cleaner {
         self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
             let mut has_string = false;
             records.read(found.key(), now, &mut |_| has_string = true);
-            let is_new = || !self.waiting.has(found.key()) && !self.noted.contains(found.key());
+            let is_new = || !self.waiting.has(found.key()) && !self.noted.contains_key(found.key());
             if has_losers(found, has_string) || leftovers::has_any(found, late) && is_new() {
                 keys.push(found.key().into());
             }
         });
         if is_time {
             self.last_round = now;
-            self.noted_bytes = 0;
-            self.keys = mem::take(&mut self.noted);
+            self.take_noted(&|_| false);
             let stable = self.attendance.absence.as_ref().map(|_| table.all_stable());
             self.keys.extend(self.waiting.next_round(stable).map(Box::from));
         }
@@ -216,15 +226,17 @@ impl Cleaner {
         needs_leader
     }
 
-    /// Adds about `most` keys with leftovers to the round if it has none: first those that have
-    /// expired by `due`, then those that wait. Returns false if it finds none but spared ones.
+    /// Adds a step's keys with leftovers to the round if it has none: first those that have expired
+    /// by `due`, then those that wait, then all noted ones if they exceed their budget. Returns
+    /// false if it finds none but spared ones.
     pub(crate) fn find_dead(
         &mut self,
         records: &dyn Records,
         due: Millis,
-        most: usize,
+        limits: &Limits,
         is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
+        let most = limits.step;
         if !self.has_work() {
             let expired = records.due(None, due, most).into_iter().map(|(_, key)| key);
             self.keys.extend(expired.filter(|key| !is_spared(key)));
@@ -232,6 +244,12 @@ impl Cleaner {
         if !self.has_work() {
             let waiting = self.waiting.keys().filter(|key| !is_spared(key));
             self.keys.extend(waiting.take(most).map(Box::from));
+        }
+        // Resets are larger than their sums. If all waited for the next round, evictions would
+        // fill the memory, and so cause further ones.
+        let are_many = self.noted_bytes > limits.waiting_bytes || self.noted.len() == MOST_NOTED;
+        if !self.has_work() && are_many {
+            self.take_noted(is_spared);
         }
         if !self.has_work() && self.attendance.absence.is_some() {
             self.cursor = records.scan_collections(self.cursor, most, &mut |found| {

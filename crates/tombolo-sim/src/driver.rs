@@ -54,6 +54,7 @@ impl World {
             may_hold: false,
             short: BTreeSet::new(),
             used_before_frame: 0,
+            added_by_evictions: 0,
             ended: Millis(0),
             looked: None,
             dropped: BTreeSet::new(),

@@ -61,6 +61,8 @@ pub struct Process {
     pub(crate) short: BTreeSet<(TableId, usize)>,
     /// The bytes of memory that were in use when the last frame arrived.
     pub(crate) used_before_frame: u64,
+    /// The bytes by which the resets of all evictions for syncs have raised the memory.
+    pub(crate) added_by_evictions: u64,
     /// The dropped tables that the process once had.
     pub dropped: BTreeSet<TableId>,
     /// The paused tables, with their contents at the beginning of the pause.

@@ -201,6 +201,12 @@ fn a_transaction_reads_its_own_writes_in_an_altered_table() {
     passes(80_250_308_079_552);
 }
 
+/// A full node evicts counts for a sync, and all their sums are of other processes.
+#[test]
+fn the_resets_of_an_eviction_are_not_charged_to_the_chunk() {
+    passes(60_002_386_872_280);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

@@ -11,7 +11,7 @@ use crate::tables::SimWriter;
 use crate::world::World;
 use tombolo_core::{Dot, Evict, Tables as _};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
+use tombolo_data::{Aspect, Call, Pressure, Reads, Refusal, Subject, Transaction, Watched};
 
 /// Largest number of steps that an upkeep may need before it has no more to do.
 const UPKEEP_STEPS: usize = 10_000;
@@ -168,8 +168,23 @@ impl World {
         let is_full = tables.memory().is_some_and(|it| it.used.max(before) >= it.limit / 8 * 7);
         let pressure = tables.pressure.get();
         tables.pressure.set(if is_full { pressure.max(Pressure::Short) } else { pressure });
+        let used = |me: &Process| me.node.tables().memory().map_or(0, |memory| memory.used);
+        let merged = used(&self.procs[process]);
+        let origin = self.procs[process].incarnation;
+        let first = self.procs[process].seen_of(self.database(), origin) + 1;
         self.evict(process, |writer| writer.evict_for_sync(bytes));
-        self.procs[process].node.tables().pressure.set(pressure);
+        let size_of_reset = |seq| {
+            let op = self.op(Dot { origin, seq });
+            let subject = Subject::of(&op.key);
+            let is_sum = matches!(subject.aspect, Aspect::Increments(..));
+            let reset = op.value.as_ref().filter(|it| is_sum && subject.is_removal(it));
+            reset.map_or(0, |reset| (op.key.len() + reset.len()) as u64)
+        };
+        let written = first..=self.procs[process].seen_of(self.database(), origin);
+        let resets = written.map(size_of_reset).sum();
+        let me = &mut self.procs[process];
+        me.added_by_evictions += used(me).saturating_sub(merged).min(resets);
+        me.node.tables().pressure.set(pressure);
     }
 
     fn evict(&mut self, process: usize, evict: impl FnOnce(&mut SimWriter<'_>)) {

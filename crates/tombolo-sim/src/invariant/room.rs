@@ -2,6 +2,9 @@
 //!
 //! The first filling of an empty table is exempt. So is a step in which earlier pieces or ops may
 //! end their wait: they had their memory already, which the simulator does not count.
+//!
+//! The eviction after a chunk may add bytes, which are not the chunk's: the sum of another writer
+//! is replaced by a reset, which is larger.
 
 use crate::violation::{Checked, Violation};
 use crate::world::World;
@@ -15,6 +18,7 @@ const MISJUDGED: u64 = 32;
 pub(crate) struct Room {
     used: u64,
     received: u64,
+    added_by_evictions: u64,
 }
 
 /// Returns `None` if the frame is not to be judged.
@@ -27,7 +31,8 @@ pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
     let used = me.node.tables().memory().filter(|_| world.config.one_step_bytes == 0)?.used;
     let is_judged = |id| me.look(id, |t| !t.seen().is_empty() && t.waiting_ops().next().is_none());
     let all = me.node.tables().ids().into_iter().all(|id| is_judged(id) == Some(true));
-    all.then(|| Room { used, received: received(world, process) })
+    let added_by_evictions = me.added_by_evictions;
+    all.then(|| Room { used, received: received(world, process), added_by_evictions })
 }
 
 pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Checked {
@@ -35,7 +40,8 @@ pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Chec
         return Ok(());
     };
     let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128) + MISJUDGED;
-    if now.used <= allowed || received(world, process) <= before.received {
+    let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
+    if now.used <= allowed + resets || received(world, process) <= before.received {
         return Ok(());
     }
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);

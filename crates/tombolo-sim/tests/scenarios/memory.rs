@@ -145,3 +145,28 @@ fn nodes_do_not_fill_each_other_while_the_only_open_copy_does_not_fit() {
          limit 1 9000 \n limit 2 9000 \n wait 400 \n open 1 \n records 2 1 \n whole";
     scenario(3, &script.replace('$', &"v".repeat(1_000)));
 }
+
+/// Plays `then` on a cache that is nearly full. It has three hashes with 16 counts each of an ended
+/// process. The resets of so many make a tree of a hash, which is larger than the hash was.
+fn with_counts_of_an_ended_process(leftovers: usize, then: &str) {
+    let add = |at| format!("send 0 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
+    let counts: String = (0..48).map(add).collect();
+    let script = format!(
+        "database consistency=ordered evict=allkeys-lru \n leftovers {leftovers}
+         start all \n wait 60 \n link all \n wait 60
+         {counts} wait 60 \n crash 0 \n restart 0 \n link all \n wait 300
+         short 0 \n short 1 \n {then} \n wait 200 \n whole"
+    );
+    scenario(2, &script);
+}
+
+#[test]
+fn a_write_evicts_one_hash_of_counts_and_not_all() {
+    with_counts_of_an_ended_process(2 << 20, "send 0 SET k3 a \n rest \n read 0 DBSIZE = 3");
+}
+
+#[test]
+fn resets_beyond_the_budget_go_before_the_next_key() {
+    let writes = "send 0 SET k3 a \n rest \n send 0 SET k3 aa \n rest";
+    with_counts_of_an_ended_process(100, &format!("{writes} \n read 0 DBSIZE = 3"));
+}

@@ -359,9 +359,11 @@ impl data::Collection for Collection {
         OVERHEAD + self.record.length() + shelves
     }
 
-    fn lifetime_bytes(&self) -> usize {
+    fn leftover_bytes(&self) -> usize {
         let Form::Large(large) = &self.form else { return self.record.length() };
-        large.shelves().iter().filter(|shelf| shelf.kind == Kind::Lifetime).map(Shelf::bytes).sum()
+        let is_other = |shelf: &&Shelf| shelf.kind != Kind::Lifetime && shelf.state != State::Reset;
+        let others: usize = large.shelves().iter().filter(is_other).map(Shelf::bytes).sum();
+        self.record.key().len() + large.bytes() - others
     }
 
     fn note_use(&self) {

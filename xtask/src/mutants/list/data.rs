@@ -294,6 +294,20 @@ pub(super) const MUTANTS: &[Mutant] = &[
                 } else { transaction.delete(&self.key)? }",
     },
     Mutant {
+        name: "data: an eviction that leaves resets has freed nothing",
+        seeds: 0,
+        file: "upkeep.rs",
+        right: "found.leftover_bytes()",
+        wrong: "0",
+    },
+    Mutant {
+        name: "data: the resets of evictions pile up until the next round",
+        seeds: 0,
+        file: "upkeep.rs",
+        right: "self.noted_bytes > limits.waiting_bytes",
+        wrong: "false",
+    },
+    Mutant {
         name: "data: a volatile policy evicts keys without an expiry",
         seeds: 4000,
         file: "rules.rs",
