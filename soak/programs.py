@@ -77,7 +77,10 @@ class Nodes:
         self.binary, self.folder, self.strict = binary, folder, strict
         self.processes = [self.start(node) for node in range(3)]
         self.balancer = subprocess.Popen(["haproxy", "-db", "-f", self.configuration()])
-        wait_for(self.whole, "the nodes are one cluster, and HAProxy has found them")
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(self.stop)
+            wait_for(self.whole, "the nodes are one cluster, and HAProxy has found them")
+            on_failure.pop_all()
 
     def start(self, node):
         ports = [f"--{what}={HOSTS[node]}:{port}"
