@@ -442,9 +442,19 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         }
         let mut transaction = self.begin_upkeep();
         let keys = victims.iter().filter(|it| it.evict(&mut transaction) == Ok(true)).count();
-        let done = self.commit_for(transaction.finish(), None);
-        debug_assert!(done.is_ok(), "an eviction needs no room");
+        self.commit_eviction(transaction.finish());
         self.keyspace.evicted += keys as u64;
+    }
+
+    /// Deletes and resets always pass, so this commit does not evict in turn.
+    fn commit_eviction(&mut self, draft: Draft) {
+        let first = self.table.last_written() + 1;
+        let noted = self.keyspace.cleaner.noted_bytes();
+        let done = self.commit_for(draft, None);
+        debug_assert!(done.is_ok(), "an eviction needs no room");
+        if self.keyspace.cleaner.noted_bytes() > noted {
+            self.keyspace.cleaner.evictions.add(first, self.table.last_written());
+        }
     }
 
     pub(crate) fn begin_upkeep(&mut self) -> Transaction<'r> {
@@ -499,9 +509,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
             let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);
             let step = step.unwrap_or_default();
-            // Deletes and resets always pass, so this commit does not evict in turn.
-            let done = self.commit_for(transaction.finish(), None);
-            debug_assert!(done.is_ok(), "an eviction needs no room");
+            self.commit_eviction(transaction.finish());
             freed += held.saturating_sub(self.held());
             evicted += step.keys;
             searched += step.searched;

@@ -167,8 +167,8 @@ impl<S: Store> Writer<'_, '_, S> {
         Upkeep { has_more: has_more == Ok(true), needs_leader, ..Upkeep::default() }
     }
 
-    /// Deletes about `bytes` bytes of leftovers without waiting for any member, but none under a
-    /// key that `is_spared`. Returns false if it has found none.
+    /// Deletes about `bytes` bytes of leftovers without waiting for absent members, but none under
+    /// a key that `is_spared`. Returns false if it has found none.
     pub(crate) fn free_dead(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let usual = self.table.limits();
         // From other writers, members from just before the deadline may be on their way.
@@ -183,7 +183,10 @@ impl<S: Store> Writer<'_, '_, S> {
             let is_last = !self.keyspace.cleaner.has_work();
             let has_dead = self.keyspace.rules.has_collections
                 && self.keyspace.cleaner.find_dead(self.records, due, &limits, is_spared);
-            let has_freed = has_dead && self.clean(Some(limits), is_spared);
+            // Leftovers that are put off count as freed, and others may be behind them.
+            let put_off = self.keyspace.cleaner.put_off();
+            let has_freed = has_dead && self.clean(Some(limits), is_spared)
+                || self.keyspace.cleaner.put_off() > put_off;
             if has_freed || is_last {
                 return has_freed;
             }
@@ -192,7 +195,7 @@ impl<S: Store> Writer<'_, '_, S> {
     }
 
     /// Cleans the next keys of a round. With `short`, the limits of a step that makes room, nothing
-    /// waits. Returns true if it has written.
+    /// waits for an absent member. Returns true if it has written.
     fn clean(&mut self, short: Option<Limits>, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let mut transaction = self.begin_upkeep();
         let Keyspace { cleaner, is_level_15, .. } = self.keyspace;

@@ -15,7 +15,7 @@ use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
 use std::{collections::BTreeMap, sync::Arc};
-use tombolo_core::{Incarnation, Millis, VersionVector};
+use tombolo_core::{Dot, Incarnation, Millis, VersionVector};
 
 /// Approximate memory of a leftover in bytes, beside its key and value. Most of it is its share of
 /// the collection's index.
@@ -108,28 +108,56 @@ pub(crate) fn has_any(found: &dyn Collection, now: Millis) -> bool {
     found.lifetime().is_some_and(is_spare) || found.remains().next().is_some()
 }
 
+/// This node's recent evictions that have left something: the first sequence number of each, under
+/// its last.
+#[derive(Default)]
+pub(crate) struct Evictions(BTreeMap<u64, u64>);
+
+impl Evictions {
+    pub(crate) fn add(&mut self, first: u64, last: u64) {
+        self.0.insert(last, first);
+    }
+
+    fn has(&self, seq: u64) -> bool {
+        self.0.range(seq..).next().is_some_and(|(_, first)| *first <= seq)
+    }
+
+    /// Forgets those that end before `seq`.
+    pub(crate) fn forget(&mut self, seq: u64) {
+        self.0 = self.0.split_off(&seq);
+    }
+}
+
+/// The time of the next visit of a key.
+pub(crate) enum Next {
+    AtOnce,
+    Round,
+    /// It has no leftovers, or is among the [`Waiting`], or is left to the search.
+    WhenFound,
+}
+
 /// One step of freeing the leftovers of a key.
 pub(crate) struct Visit<'v, 't, 'k> {
     pub(crate) transaction: &'v mut Transaction<'t>,
     pub(crate) found: &'v dyn Collection,
     pub(crate) knowledge: &'v Knowledge<'k>,
     pub(crate) waiting: &'v mut Waiting,
+    pub(crate) evictions: &'v Evictions,
 }
 
 impl Visit<'_, '_, '_> {
-    /// Frees some of the leftovers, or lets them wait. `waited` is the key's wait so far. Returns
-    /// true if the key needs another visit at once.
-    pub(crate) fn free(&mut self, waited: Option<Wait>) -> Result<bool, TransactionError> {
+    /// Frees some of the leftovers, or lets them wait. `waited` is the key's wait so far.
+    pub(crate) fn free(&mut self, waited: Option<Wait>) -> Result<Next, TransactionError> {
         let Visit { found, knowledge, .. } = *self;
         let now = self.transaction.start.now;
         let lifetime = found.lifetime();
         let deadline = lifetime.map(|it| it.deadline).filter(|at| *at <= now);
         // Nothing is freed at once, so that a node with a fast clock does not decide for all.
         if deadline.is_some_and(|at| now < at.plus(knowledge.limits.max_drift)) {
-            return Ok(false);
+            return Ok(Next::WhenFound);
         }
         if deadline.is_some() && knowledge.is_level_15 {
-            return level15::confirm_end(self.transaction, found).map(|()| true);
+            return level15::confirm_end(self.transaction, found).map(|()| Next::AtOnce);
         }
         let record = PartKey::lifetime(found.key());
         let is_leaving = lifetime.is_some() && found.of().is_none() || deadline.is_some();
@@ -148,7 +176,7 @@ impl Visit<'_, '_, '_> {
             {
                 self.waiting.too_large = Some(found.key().into());
             }
-            return Ok(true);
+            return Ok(Next::AtOnce);
         }
         // On a table that is catching up, `seen` may lack the writes that removed the members.
         let is_whole = !self.transaction.records.is_catching_up();
@@ -169,8 +197,10 @@ impl Visit<'_, '_, '_> {
         } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
             self.waiting.bytes += bytes;
             self.waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
+        } else if found.remains().take(knowledge.limits.step).any(|it| self.is_racing(it.key())) {
+            return Ok(Next::Round);
         }
-        Ok(false)
+        Ok(Next::WhenFound)
     }
 
     /// Frees the first remains, except those that wait. Returns true if there were none.
@@ -192,11 +222,12 @@ impl Visit<'_, '_, '_> {
             let is_stable = knowledge.is_stable(&name);
             let is_reset = shown == Some(true);
             let stays = match shown {
+                _ if !fits && self.is_racing(part) => true,
                 Some(true) => !is_stable && self.waits(is_written_elsewhere(part, knowledge), fits),
                 // No delete reaches a field whose own expiry has passed. The core removes it.
                 None if knowledge.is_level_15 => true,
                 // A hidden sum shows again if its writer has extended it, and then needs its reset.
-                _ if !is_stable && knowledge.has_reset(&name) => {
+                _ if !is_stable && knowledge.reset(&name).is_some() => {
                     self.waits(is_known || is_written_elsewhere(part, knowledge), fits)
                 }
                 Some(false) => {
@@ -210,6 +241,25 @@ impl Visit<'_, '_, '_> {
             }
         }
         Ok(is_clear)
+    }
+
+    /// Returns true if `part` has a reset, and an increment from a present member may be on its way
+    /// to it. Without the reset, that would bring the whole sum back. Such a reset stays even if it
+    /// has no room: within a few rounds the member has it, or counts as absent. Only the resets of
+    /// evictions do not, because they would cause further evictions.
+    fn is_racing(&self, part: PartKey<'_>) -> bool {
+        let knowledge = self.knowledge;
+        let is_only_writer = self.transaction.start.rules.is_ordered && !knowledge.has_far_peers;
+        if is_only_writer || !part.role.is_sum() {
+            return false;
+        }
+        let record = part.to_bytes();
+        let is_eviction =
+            |dot: Dot| dot.origin == self.transaction.start.writer && self.evictions.has(dot.seq);
+        knowledge.reset(&record).is_some_and(|dot| !is_eviction(dot))
+            && !knowledge.is_stable(&record)
+            && !knowledge.covers(&knowledge.confirmed, &record)
+            && !is_written_elsewhere(part, knowledge)
     }
 
     /// Decides about a leftover that is not stable, and counts it if it is given up.

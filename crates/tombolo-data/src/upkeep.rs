@@ -6,13 +6,13 @@
 use crate::absence::{Absence, Attendance, Contacts};
 use crate::encoding::{PartKey, Sum};
 use crate::error::TransactionError;
-use crate::leftovers::{self, Visit, Waiting};
+use crate::leftovers::{self, Evictions, Next, Visit, Waiting};
 use crate::records::{Collection, Due, Records};
 use crate::transaction::Transaction;
 use crate::value::shown_type;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{mem, sync::Arc};
-use tombolo_core::{Entry, Limits, Millis, Store, Table, VersionVector};
+use tombolo_core::{Dot, Entry, Limits, Millis, Store, Table, VersionVector};
 
 /// Longest time between two rounds, in milliseconds. It is shorter if clocks differ by less.
 const ROUND: u64 = 1_000;
@@ -46,9 +46,12 @@ pub(crate) struct Knowledge<'k> {
     /// The writes that every member of the cluster has.
     pub(crate) stable: VersionVector,
     pub(crate) absence: Option<Absence>,
+    /// The writes that every member has, except the absent ones. It lags by a few rounds.
+    pub(crate) confirmed: VersionVector,
+    pub(crate) has_far_peers: bool,
     /// The lifetimes whose members can neither arrive nor come back any more.
     final_lifetimes: VersionVector,
-    /// True if the step makes room for a write, so that nothing can wait.
+    /// True if the step makes room for a write, so that nothing waits for an absent member.
     pub(crate) is_short: bool,
     pub(crate) is_level_15: bool,
     store: &'k dyn Store,
@@ -76,6 +79,8 @@ impl<'k> Knowledge<'k> {
             seen,
             stable,
             absence,
+            confirmed: attendance.confirmed.clone(),
+            has_far_peers: table.has_far_peers(),
             final_lifetimes,
             is_short: false,
             is_level_15,
@@ -116,9 +121,9 @@ impl<'k> Knowledge<'k> {
         values > 1
     }
 
-    /// Returns true if one of the concurrent values of `record` is a reset.
-    pub(crate) fn has_reset(&self, record: &[u8]) -> bool {
-        Sum::latest_reset(self.store, record).is_some()
+    /// Returns the dot of the latest reset among the concurrent values of `record`.
+    pub(crate) fn reset(&self, record: &[u8]) -> Option<Dot> {
+        Sum::latest_reset(self.store, record)
     }
 
     /// Returns the bytes of a record's key and values.
@@ -132,6 +137,46 @@ impl<'k> Knowledge<'k> {
 /// Members that a step dropped because their key shows another type, with their records' keys.
 pub(crate) type Losers = Vec<(Vec<u8>, Entry)>;
 
+/// Keys for the next round.
+#[derive(Default)]
+struct Notes {
+    /// Those without members have the bytes of their leftovers.
+    keys: BTreeMap<Box<[u8]>, usize>,
+    /// The sum of these bytes.
+    bytes: usize,
+}
+
+impl Notes {
+    fn is_full(&self) -> bool {
+        self.keys.len() == MOST_NOTED
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    fn add(&mut self, found: &dyn Collection) {
+        if !self.is_full() {
+            let bytes = if found.of().is_none() { found.leftover_bytes() } else { 0 };
+            self.bytes += bytes;
+            self.bytes -= self.keys.insert(found.key().into(), bytes).unwrap_or(0);
+        }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        self.bytes -= self.keys.remove(key).unwrap_or(0);
+    }
+
+    /// Removes and returns all keys, except those that are spared.
+    fn take(&mut self, is_spared: &dyn Fn(&[u8]) -> bool) -> impl Iterator<Item = Box<[u8]>> {
+        let all = mem::take(&mut self.keys).into_iter();
+        let (spared, taken) = all.partition(|(key, _)| is_spared(key));
+        self.keys = spared;
+        self.bytes = self.keys.values().sum();
+        taken.into_keys()
+    }
+}
+
 /// Progress of a table's upkeep.
 #[derive(Default)]
 pub(crate) struct Cleaner {
@@ -142,11 +187,11 @@ pub(crate) struct Cleaner {
     last_round: Millis,
     /// The cursor at which the next round goes on searching.
     cursor: u64,
-    /// The keys under which this node's writes have left something, for the next round. Those
-    /// without members have the bytes of their leftovers.
-    noted: BTreeMap<Box<[u8]>, usize>,
-    /// The sum of these bytes.
-    noted_bytes: usize,
+    /// The keys under which this node's writes have left something.
+    noted: Notes,
+    /// The keys with a reset that had no room, but must wait for an increment on its way.
+    racing: Notes,
+    pub(crate) evictions: Evictions,
     /// The last expired key that a round has taken on, and true if this node was the leader then.
     last_due: Option<(Due, bool)>,
     waiting: Waiting,
@@ -157,27 +202,27 @@ pub(crate) struct Cleaner {
 impl Cleaner {
     /// Notes a key from which this node has removed a record, if it has leftovers now.
     pub(crate) fn note(&mut self, key: &[u8], records: &dyn Records, now: Millis) {
-        self.noted_bytes -= self.noted.remove(key).unwrap_or(0);
-        let Some(found) = records.collection(key, now) else { return };
-        if self.noted.len() < MOST_NOTED && leftovers::has_any(&*found, now) {
-            let bytes = if found.of().is_none() { found.leftover_bytes() } else { 0 };
-            self.noted.insert(key.into(), bytes);
-            self.noted_bytes += bytes;
+        self.noted.remove(key);
+        self.racing.remove(key);
+        if let Some(found) = records.collection(key, now)
+            && leftovers::has_any(&*found, now)
+        {
+            self.noted.add(&*found);
         }
     }
 
-    /// Adds the noted keys to the round, except those that are spared.
-    fn take_noted(&mut self, is_spared: &dyn Fn(&[u8]) -> bool) {
-        let noted = mem::take(&mut self.noted).into_iter();
-        let (spared, taken) = noted.partition(|(key, _)| is_spared(key));
-        self.noted = spared;
-        self.keys.extend(taken.into_keys());
-        self.noted_bytes = self.noted.values().sum();
+    fn is_noted(&self, key: &[u8]) -> bool {
+        self.noted.has(key) || self.racing.has(key)
     }
 
-    /// Approximate number of bytes that the next round frees without a further delete.
+    /// Approximate number of bytes that the next rounds free without a further delete.
     pub(crate) fn noted_bytes(&self) -> usize {
-        self.noted_bytes
+        self.noted.bytes + self.racing.bytes
+    }
+
+    /// Number of keys that were put off to the next round.
+    pub(crate) fn put_off(&self) -> usize {
+        self.racing.keys.len()
     }
 
     /// Begins a round if one is due. A node that does not lead visits only the keys that it has
@@ -197,6 +242,7 @@ impl Cleaner {
         }
         if is_time {
             self.attendance = self.contacts.attendance(table, now, round);
+            self.evictions.forget(self.attendance.confirmed.reach(table.me()));
         }
         // The keys that wait for an absent member would otherwise fill every round.
         let begins_anew = is_time && self.attendance.absence.is_none();
@@ -210,14 +256,14 @@ impl Cleaner {
         self.cursor = records.scan_collections(self.cursor, SEARCHED, &mut |found| {
             let mut has_string = false;
             records.read(found.key(), now, &mut |_| has_string = true);
-            let is_new = || !self.waiting.has(found.key()) && !self.noted.contains_key(found.key());
+            let is_new = || !self.waiting.has(found.key()) && !self.is_noted(found.key());
             if has_losers(found, has_string) || leftovers::has_any(found, late) && is_new() {
                 keys.push(found.key().into());
             }
         });
         if is_time {
             self.last_round = now;
-            self.take_noted(&|_| false);
+            self.keys.extend(self.noted.take(&|_| false).chain(self.racing.take(&|_| false)));
             let stable = self.attendance.absence.as_ref().map(|_| table.all_stable());
             self.keys.extend(self.waiting.next_round(stable).map(Box::from));
         }
@@ -237,6 +283,7 @@ impl Cleaner {
         is_spared: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let most = limits.step;
+        let is_spared = &|key: &[u8]| is_spared(key) || self.racing.has(key);
         if !self.has_work() {
             let expired = records.due(None, due, most).into_iter().map(|(_, key)| key);
             self.keys.extend(expired.filter(|key| !is_spared(key)));
@@ -247,9 +294,9 @@ impl Cleaner {
         }
         // Resets are larger than their sums. If all waited for the next round, evictions would
         // fill the memory, and so cause further ones.
-        let are_many = self.noted_bytes > limits.waiting_bytes || self.noted.len() == MOST_NOTED;
+        let are_many = self.noted.bytes > limits.waiting_bytes || self.noted.is_full();
         if !self.has_work() && are_many {
-            self.take_noted(is_spared);
+            self.keys.extend(self.noted.take(is_spared));
         }
         if !self.has_work() && self.attendance.absence.is_some() {
             self.cursor = records.scan_collections(self.cursor, most, &mut |found| {
@@ -273,8 +320,8 @@ impl Cleaner {
     /// Drops all work, because another node must do it.
     pub(crate) fn give_up(&mut self) {
         self.keys.clear();
-        self.noted.clear();
-        self.noted_bytes = 0;
+        self.racing = Notes::default();
+        self.noted = Notes::default();
         self.waiting = Waiting::default();
     }
 
@@ -294,9 +341,15 @@ impl Cleaner {
             let found = transaction.collection(&key).filter(|_| !is_spared(&key));
             let Some(found) = found else { continue };
             let before = transaction.written();
-            let waiting = &mut self.waiting;
-            if (Visit { transaction, found: &*found, knowledge, waiting }).free(waited)? {
-                unfinished.push(key);
+            let Cleaner { waiting, evictions, .. } = self;
+            let mut visit = Visit { transaction, found: &*found, knowledge, waiting, evictions };
+            match visit.free(waited)? {
+                Next::AtOnce => unfinished.push(key),
+                Next::Round => {
+                    self.noted.remove(&key);
+                    self.racing.add(&*found);
+                }
+                Next::WhenFound => {}
             }
             drop_losers(transaction, &*found, knowledge, &mut losers)?;
             let after = transaction.written();

@@ -373,3 +373,31 @@ fn a_stable_lifetime_stays_with_the_members_that_wait_for_an_absent_node() {
          whole",
     );
 }
+
+/// Node 0 deletes the count of another site, whose next increment is delayed for `delay` ms.
+fn with_an_increment_on_its_way(before: &str, delay: u64, meanwhile: &str) {
+    let script = format!(
+        "database consistency=zonal \n sites 3 \n leftovers 0
+         start all \n wait 60 \n link all \n wait 300
+         send 0 SET k2 a \n send 1 INCRBY k0 100 \n wait 60 \n {before}
+         hold 1 0 ops {delay} \n send 1 INCRBY k0 1 \n send 0 DEL k0
+         {meanwhile} \n wait 300
+         read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n whole"
+    );
+    scenario(3, &script);
+}
+
+#[test]
+fn short_memory_keeps_a_reset_while_an_increment_may_be_on_its_way() {
+    for pause in (0..=40).step_by(10) {
+        let write = format!("wait {pause} \n short 0 \n send 0 SET k1 a");
+        with_an_increment_on_its_way("", pause + 5, &write);
+    }
+}
+
+#[test]
+fn a_full_budget_keeps_a_reset_while_an_increment_may_be_on_its_way() {
+    for pause in (200..240).step_by(10) {
+        with_an_increment_on_its_way(&format!("crash 2 \n wait {pause}"), 30, "");
+    }
+}

@@ -170,3 +170,16 @@ fn resets_beyond_the_budget_go_before_the_next_key() {
     let writes = "send 0 SET k3 a \n rest \n send 0 SET k3 aa \n rest";
     with_counts_of_an_ended_process(100, &format!("{writes} \n read 0 DBSIZE = 3"));
 }
+
+#[test]
+fn the_resets_of_an_eviction_do_not_wait_for_the_site_that_has_counted() {
+    let add = |at| format!("send 1 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
+    let counts: String = (0..48).map(add).collect();
+    let script = format!(
+        "database consistency=zonal evict=allkeys-lru \n sites 2 \n leftovers 100
+         start all \n wait 60 \n link all \n wait 60 \n {counts} wait 200
+         short 0 \n send 0 SET k3 a \n send 0 SET k3 aa
+         read 0 DBSIZE = 3 \n wait 200 \n whole"
+    );
+    scenario(2, &script);
+}

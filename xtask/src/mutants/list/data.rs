@@ -304,8 +304,22 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: the resets of evictions pile up until the next round",
         seeds: 0,
         file: "upkeep.rs",
-        right: "self.noted_bytes > limits.waiting_bytes",
+        right: "self.noted.bytes > limits.waiting_bytes",
         wrong: "false",
+    },
+    Mutant {
+        name: "data: a reset without room does not wait for an increment on its way",
+        seeds: 0,
+        file: "leftovers.rs",
+        right: "!fits && self.is_racing(part)",
+        wrong: "false",
+    },
+    Mutant {
+        name: "data: an eviction's resets wait as long as a delete's",
+        seeds: 0,
+        file: "leftovers.rs",
+        right: "!is_eviction(dot)",
+        wrong: "true",
     },
     Mutant {
         name: "data: a volatile policy evicts keys without an expiry",
@@ -509,7 +523,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: a hidden sum takes its reset along",
         seeds: 0,
         file: "leftovers.rs",
-        right: "knowledge.has_reset(&name)",
+        right: "knowledge.reset(&name).is_some()",
         wrong: "false",
     },
 ];
