@@ -3,8 +3,6 @@
 use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread;
 
 use anyhow::{Context, anyhow, bail};
 use tombolo::backup::RestoredTable;
@@ -16,7 +14,7 @@ use crate::args::{BackupArgs, RestoreArgs};
 use crate::client::{Api, ApiError, STATUS_WITHIN, escaped};
 use crate::exit::{Exit, status_of};
 use crate::interrupt::remove_on_signal;
-use crate::progress::{self, DRAW_EVERY, Progress, Unit};
+use crate::progress::{self, Progress, Unit};
 use crate::terminal::print_line;
 use crate::text::{bytes, grouped};
 
@@ -147,28 +145,14 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
     let path =
         format!("restore?dry_run={dry_run}&exact={}{}", args.exact, table.unwrap_or_default());
     let doing = if dry_run { "checking" } else { "restoring" };
-    let answer = thread::scope(|scope| {
-        let (_uploading, ended) = mpsc::channel();
-        if progress::is_shown() {
-            scope.spawn(move || show_progress(api, doing, length, &ended));
-        }
-        api.upload(&path, file, length)
-    });
+    // The bytes that were sent say little: the sockets hold megabytes, which are seconds of work.
+    let done = || {
+        let all = api.get::<Vec<RestoringView>>("restores").ok()?;
+        Some(all.iter().rfind(|it| it.size == Some(length)).map_or(0, |own| own.done))
+    };
+    let progress = Progress::start(doing, Unit::Bytes, Some(length));
+    let answer = progress.poll_during(done, || api.upload(&path, file, length));
     Ok(api.parsed(&answer?)?)
-}
-
-/// Asks the node for the progress of the restore of `size` bytes, until `ended` loses its sender.
-// The bytes that were sent say little: the sockets hold megabytes, and those are seconds of work.
-fn show_progress(api: &Api, doing: &'static str, size: u64, ended: &Receiver<()>) {
-    let progress = Progress::start(doing, Unit::Bytes, Some(size));
-    let mut shown = 0;
-    while ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
-        let Ok(all) = api.get::<Vec<RestoringView>>("restores") else { return };
-        if let Some(own) = all.iter().rfind(|it| it.size == Some(size) && it.done > shown) {
-            progress.advance(own.done - shown);
-            shown = own.done;
-        }
-    }
 }
 
 fn line(table: &RestoredTable, exact: bool) -> String {

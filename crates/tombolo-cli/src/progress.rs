@@ -3,7 +3,9 @@
 
 use std::fmt::{self, Display};
 use std::io::{self, Read};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{LazyLock, Mutex, Once, PoisonError};
+use std::thread;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
@@ -143,6 +145,28 @@ impl Progress {
                 self.line.0.enable_steady_tick(DRAW_EVERY);
             }
         });
+    }
+
+    /// Runs `request`, whose work a node does. On a terminal, another thread meanwhile asks for the
+    /// amount that is `done`, until that fails.
+    pub(crate) fn poll_during<T>(
+        self,
+        mut done: impl FnMut() -> Option<u64> + Send,
+        request: impl FnOnce() -> T,
+    ) -> T {
+        thread::scope(|scope| {
+            let (_running, ended) = mpsc::channel::<()>();
+            if is_shown() {
+                scope.spawn(move || {
+                    while ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout)
+                        && let Some(done) = done()
+                    {
+                        self.advance(done.saturating_sub(self.line.0.position()));
+                    }
+                });
+            }
+            request()
+        })
     }
 }
 

@@ -42,8 +42,7 @@ pub(super) fn write(
     mut deadlines: Option<&mut Deadlines>,
 ) -> anyhow::Result<()> {
     if flushes {
-        target.call(0, &["FLUSHALL"])?;
-        target.call(0, &["FUNCTION", "FLUSH"])?;
+        target.flush_all()?;
     }
     for source in &survey.libraries {
         let load = Batch::of([&b"FUNCTION"[..], b"LOAD", b"REPLACE", source]);

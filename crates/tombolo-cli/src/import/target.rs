@@ -8,7 +8,8 @@ use anyhow::{Context as _, bail};
 
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
-use crate::progress::say;
+use crate::progress::{Progress, Unit, say};
+use crate::transfer::keys_in;
 
 /// Longest wait for an answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
@@ -108,6 +109,19 @@ impl Target {
     pub(super) fn call(&mut self, database: u64, words: &[&str]) -> anyhow::Result<Reply> {
         let replies = accepted(self.insist(database, &Batch::of(words))?);
         Ok(replies.with_context(|| format!("Tombolo refuses {}", words[0]))?.remove(0))
+    }
+
+    /// Deletes all keys and all libraries of functions.
+    pub(super) fn flush_all(&mut self) -> anyhow::Result<()> {
+        let total = keys_in(&self.call(0, &["INFO", "keyspace"])?);
+        let mut observer = Client::to_node(&self.addresses[0], ANSWERS_WITHIN).ok();
+        let deleted = || {
+            let left = keys_in(&observer.as_mut()?.call(&["INFO", "keyspace"]).ok()?)?;
+            Some(total?.saturating_sub(left))
+        };
+        let progress = Progress::start("deleting", Unit::Keys, total);
+        progress.poll_during(deleted, || self.call(0, &["FLUSHALL"]))?;
+        self.call(0, &["FUNCTION", "FLUSH"]).map(drop)
     }
 
     /// The cluster's time in milliseconds since the Unix epoch, or a moment later.

@@ -117,6 +117,7 @@ fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     both(&["verify", "--http", &http], &["comparing"]);
     let export = both(&["export", &dump, "--resp", &resp], &["receiving", "checking"]);
     assert!(export.contains(" % of 703 keys"), "{export:?}");
-    both(&["import", &dump, "--flush", "--resp", &resp], &["checking", "writing"]);
+    let import = both(&["import", &dump, "--flush", "--resp", &resp], &["checking", "writing"]);
+    assert!(import.contains("deleting [................] 0 % of 703 keys"), "{import:?}");
     both(&["import", &dump, "--compare", "--resp", &resp], &["comparing", "scanning"]);
 }
