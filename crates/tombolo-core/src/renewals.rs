@@ -109,9 +109,9 @@ impl Renewals {
         }
     }
 
-    /// Number of deletes that were forgotten before they were stable.
-    pub fn given_up(&self) -> u64 {
-        self.given_up
+    /// Returns the number of deletes that did not fit since the last call.
+    pub fn take_given_up(&mut self) -> u64 {
+        mem::take(&mut self.given_up)
     }
 
     /// Number of deletes that are remembered.
@@ -150,7 +150,7 @@ mod tests {
         }
         renewals.forget_stable(|_| 0);
         assert_eq!(renewals.len(), REMEMBERED + 1);
-        assert_eq!(renewals.given_up(), 2 * REMEMBERED as u64);
+        assert_eq!(renewals.take_given_up(), 2 * REMEMBERED as u64);
         renewals.forget_stable(|_| count - 1);
         renewals.forget_stable(|_| count - 1);
         assert_eq!(renewals.len(), 1);

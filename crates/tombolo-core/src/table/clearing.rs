@@ -1,7 +1,6 @@
 //! Clear markers: single records that delete many others (rule 15).
 
 use super::Table;
-use crate::budgets::Budget;
 use crate::clock::Dot;
 use crate::store::Store;
 use alloc::boxed::Box;
@@ -31,8 +30,8 @@ impl<S: Store> Table<S> {
 
     /// Drops the clear markers that are stable, and those beyond
     /// [`Limits::waiting_bytes`](super::Limits::waiting_bytes). Each node keeps the same ones, so
-    /// that the fingerprints agree.
-    pub(super) fn drop_clear_markers(&mut self) {
+    /// that the fingerprints agree. Returns the number of those that were not stable.
+    pub(super) fn drop_clear_markers(&mut self) -> u64 {
         let replica = self.content.replica();
         let may_wait = self.limits.waiting_bytes / MARKER;
         let mut done: Vec<(Box<[u8]>, Dot)> = Vec::new();
@@ -47,10 +46,10 @@ impl<S: Store> Table<S> {
                 }
             });
         }
+        let early = done.iter().filter(|(_, dot)| dot.seq > self.stable(dot.origin)).count();
         for (key, dot) in done {
-            let is_early = dot.seq > self.stable(dot.origin);
-            self.overruns.add(Budget::Markers, is_early.into());
             self.content.merge(&key, &[dot], None);
         }
+        early as u64
     }
 }

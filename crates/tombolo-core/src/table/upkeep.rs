@@ -8,6 +8,7 @@ use crate::replica::Sweep;
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 /// Number of rounds over which one sweep of a table is spread.
@@ -20,6 +21,20 @@ const LOOKED_AT: usize = 100_000;
 /// Approximate memory of a tombstone, in bytes.
 const TOMBSTONE: usize = 128;
 
+/// Milliseconds within which a linked member must confirm the writes whose items were given up.
+const CONFIRMED_WITHIN: u64 = 10_000;
+
+/// Items that a round has given up. A burst of deletes exceeds a budget in a whole cluster too, so
+/// they count as an overrun only if a member fails to confirm the deletes.
+#[derive(Debug)]
+struct GivenUp {
+    budget: Budget,
+    items: u64,
+    /// The writes that this node had then.
+    seen: VersionVector,
+    at: Millis,
+}
+
 /// Progress of a table's upkeep.
 #[derive(Default, Debug)]
 pub(super) struct Upkeep {
@@ -31,6 +46,8 @@ pub(super) struct Upkeep {
     left: usize,
     /// Number of rounds since the reclaimed dots were last rotated.
     rounds: usize,
+    /// The oldest first.
+    given_up: VecDeque<GivenUp>,
 }
 
 impl<S: Store> Table<S> {
@@ -58,9 +75,36 @@ impl<S: Store> Table<S> {
             || self.free_cleared()
             || self.sweep(time, may_sweep) && self.upkeep.left > 0;
         if !self.upkeep.in_round {
-            self.drop_clear_markers();
+            let markers = self.drop_clear_markers();
+            self.give_up(Budget::Markers, markers, now);
+            let deletes = self.content.renewals_mut().take_given_up();
+            self.give_up(Budget::Deletes, deletes, now);
+            self.count_overruns(now);
         }
         self.upkeep.in_round
+    }
+
+    fn give_up(&mut self, budget: Budget, items: u64, at: Millis) {
+        if items > 0 {
+            self.upkeep.given_up.push_back(GivenUp { budget, items, seen: self.seen(), at });
+        }
+    }
+
+    /// Counts the items that a member without a link, or one that lags far behind, may need.
+    /// Forgets those whose deletes all members have confirmed.
+    fn count_overruns(&mut self, now: Millis) {
+        while let Some(oldest) = self.upkeep.given_up.front() {
+            let members = self.members().iter().copied();
+            let awaited: Vec<_> =
+                members.filter(|member| !self.is_confirmed_by(*member, &oldest.seen)).collect();
+            let is_overdue = now.since(oldest.at) > CONFIRMED_WITHIN;
+            if awaited.iter().any(|member| is_overdue || self.peers.get(*member).is_none()) {
+                self.overruns.add(oldest.budget, oldest.items);
+            } else if !awaited.is_empty() {
+                return;
+            }
+            self.upkeep.given_up.pop_front();
+        }
     }
 
     /// Returns true if the table needs upkeep even without new writes: it has tombstones, values
@@ -71,6 +115,7 @@ impl<S: Store> Table<S> {
             || self.reclaimed().is_aging()
             || self.content.renewals().len() > 0
             || !self.content.replica().clear_markers().is_empty()
+            || !self.upkeep.given_up.is_empty()
             || self.is_turning()
             || self.has_leases()
     }

@@ -97,9 +97,7 @@ impl<S: Store> Table<S> {
 
     /// The items that this process has given up because they did not fit their budgets.
     pub fn overruns(&self) -> Overruns {
-        let mut overruns = self.overruns;
-        overruns.add(Budget::Deletes, self.content.renewals().given_up());
-        overruns
+        self.overruns
     }
 
     /// Counts `items` that did not fit `budget`, and that another node may have needed.

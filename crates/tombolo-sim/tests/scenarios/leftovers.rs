@@ -285,10 +285,29 @@ fn a_clear_marker_beyond_the_budget_stays_until_its_members_have_arrived() {
          send 1 DEL k0
          wait 50
          read 2 EXISTS k0 = 0
-         gave-up 1 markers
          whole"
     );
     scenario(3, &story);
+}
+
+#[test]
+fn a_clear_marker_beyond_the_budget_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
+    let large = "b".repeat(3_000);
+    for (before, after, alarm) in [
+        ("", "wait 200 \n crash 1 \n wait 300", "-"),
+        ("crash 1 \n wait 300", "wait 50", "markers"),
+        ("cut 0 1", "gave-up 0 - \n unlink 0 1 \n wait 50", "markers"),
+        ("pause 1", "wait 300 \n gave-up 0 - \n wait 10000", "markers"),
+    ] {
+        let story = format!(
+            "leftovers 0 \n database consistency=eventual
+             start all \n wait 60 \n link all \n wait 60
+             send 0 SADD k0 a {large} \n wait 60 \n {before}
+             send 0 DEL k0 \n tick 0 \n {after}
+             gave-up 0 {alarm}"
+        );
+        scenario(2, &story);
+    }
 }
 
 /// Node 1 is paused, and so keeps the expired members that node 0 frees.

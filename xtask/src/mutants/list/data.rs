@@ -506,6 +506,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "self.merge_dead(content, &dead, ended);",
     },
     Mutant {
+        name: "15: a marker raises an alarm although all members confirm it",
+        seeds: 0,
+        file: "table/upkeep.rs",
+        right: "now.since(oldest.at) > CONFIRMED_WITHIN",
+        wrong: "true",
+    },
+    Mutant {
         name: "15: a marker goes before its members have come",
         seeds: 0,
         file: "table/clearing.rs",
