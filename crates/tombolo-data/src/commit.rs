@@ -3,12 +3,11 @@
 use crate::announcements;
 use crate::encoding::{Lifetime, PartKey, RESERVED, Sum};
 use crate::error::TransactionError;
-use crate::eviction::{Neighbours, OVERHEAD, Victim};
+use crate::eviction::Neighbours;
 use crate::keyspace::Keyspace;
 use crate::lifetimes::{self, Late};
 use crate::markers;
-use crate::records::{PLACES, Records};
-use crate::room::Room;
+use crate::records::Records;
 use crate::rules::{Order, Pressure};
 use crate::sparing;
 use crate::subject::{Aspect, Subject};
@@ -16,12 +15,9 @@ use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::Writes;
 use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
-    Budget, Change, Dot, Evict, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef,
+    Budget, Change, Dot, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef,
     Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
 };
-
-/// Maximum number of transactions that evict for one write.
-const ROUNDS: usize = 1_024;
 
 /// The receiver of a table's ops, which sends them to every attached peer in their order.
 pub trait Outbox {
@@ -387,147 +383,12 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         Ok(())
     }
 
-    /// Evicts for a write of `bytes` bytes. Returns false if the write must be refused.
-    fn evict_for(&mut self, bytes: usize, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        if bytes > self.keyspace.rules.max_bytes {
-            return false;
-        }
-        // Evict twice the write's size, so that memory pressure falls. Deletes are remembered until
-        // every node has seen them, so the memory is freed a little later.
-        let wanted = if self.pressure > Pressure::None { 2 * (bytes + OVERHEAD) } else { 0 };
-        let has_evicted = self.evict_until(wanted, bytes, is_spared);
-        self.room().allows(bytes, has_evicted)
-    }
-
-    /// Evicts about `bytes` bytes, here or in the neighbours, if this node may write. The node
-    /// calls this when its own writes do not make enough room.
-    pub fn evict(&mut self, bytes: usize) {
-        if self.may_write(Order::Table).is_ok() {
-            self.evict_until(bytes, 0, &|_| false);
-        }
-    }
-
-    /// Returns the bytes that the table's eviction policy can free at most.
-    pub fn evictable(&self) -> usize {
-        let policy = self.keyspace.rules.evict;
-        let has_deadlines = || !self.records.due(None, Millis(u64::MAX), 1).is_empty();
-        let has_victims =
-            !policy.only_expiring() || self.table.may_have_expiries() || has_deadlines();
-        if policy != Evict::NoEviction && has_victims { self.records.bytes() } else { 0 }
-    }
-
-    /// Evicts about `bytes` bytes for a sync (rule 19). Every node merges at its own pace, and none
-    /// may hold the leases meanwhile. So this needs no leader.
-    pub fn evict_for_sync(&mut self, bytes: usize) {
-        let is_ordered = std::mem::take(&mut self.keyspace.rules.is_ordered);
-        self.evict(bytes);
-        self.keyspace.rules.is_ordered = is_ordered;
-    }
-
-    /// Evicts the keys that the write to another table has displaced, if this node may write.
-    /// Leftovers go in their place, if there are enough.
-    pub fn evict_victims(&mut self, victims: &[Victim]) {
-        if self.may_write(Order::Table).is_err() {
-            return;
-        }
-        let goal = self.records.bytes().saturating_sub(victims.iter().map(|it| it.bytes).sum());
-        for _ in 0..ROUNDS {
-            let missing = self.records.bytes().saturating_sub(goal);
-            if missing == 0 {
-                return;
-            }
-            if !self.free_leftovers(missing, &|_| false) {
-                break;
-            }
-        }
-        let mut transaction = self.begin_upkeep();
-        let keys = victims.iter().filter(|it| it.evict(&mut transaction) == Ok(true)).count();
-        self.commit_eviction(transaction.finish());
-        self.keyspace.evicted += keys as u64;
-    }
-
-    /// Deletes and resets always pass, so this commit does not evict in turn.
-    fn commit_eviction(&mut self, draft: Draft) {
-        let first = self.table.last_written() + 1;
-        let noted = self.keyspace.cleaner.noted_bytes();
-        let done = self.commit_for(draft, None);
-        debug_assert!(done.is_ok(), "an eviction needs no room");
-        if self.keyspace.cleaner.noted_bytes() > noted {
-            self.keyspace.cleaner.evictions.add(first, self.table.last_written());
-        }
-    }
-
     pub(crate) fn begin_upkeep(&mut self) -> Transaction<'r> {
         let mut transaction = self.begin();
         if self.keyspace.announces_upkeep {
             transaction.begin_announcing();
         }
         transaction
-    }
-
-    /// Frees some of the records that readers do not see. Returns false if there are none.
-    fn free_leftovers(&mut self, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.table.free_cleared() || self.free_dead(bytes, spared)
-    }
-
-    /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers
-    /// go before any key. Returns false if there was nothing to free.
-    fn evict_until(&mut self, wanted: usize, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        let is_merging = self.table.is_catching_up() && self.table.progress().next().is_some();
-        self.keyspace.evictor.merged = is_merging.then(|| self.table.seen());
-        let mut freed = 0;
-        let mut displaced = 0;
-        let mut evicted = 0;
-        let mut has_freed = false;
-        // A round may find only spared keys, or keys that are gone. Several in a row end the
-        // search.
-        let mut fruitless = 0;
-        let mut searched = 0;
-        for _ in 0..ROUNDS {
-            let missing = wanted.saturating_sub(freed + displaced).max(self.room().excess(bytes));
-            let stored = self.records.bytes();
-            if missing > 0 && self.free_leftovers(missing, spared) {
-                freed += stored.saturating_sub(self.records.bytes());
-                has_freed = true;
-                continue;
-            }
-            // No write is refused before all keys were looked at.
-            let has_made_room = has_freed || evicted > 0 || displaced > 0;
-            let must_go_on = bytes > 0
-                && searched < PLACES
-                && !self.room().allows(bytes, has_made_room)
-                && self.pressure < Pressure::Over;
-            if missing == 0
-                || fruitless >= 3 && !must_go_on
-                || !self.keyspace.evictor.may_find(self.now)
-            {
-                break;
-            }
-            let held = self.held();
-            let mut transaction = self.begin_upkeep();
-            // Other tables share the node's limit, but not this table's own.
-            let neighbours = (self.room().excess(bytes) == 0).then_some(self.neighbours);
-            let step = self.keyspace.evictor.evict(&mut transaction, neighbours, missing, spared);
-            let step = step.unwrap_or_default();
-            self.commit_eviction(transaction.finish());
-            freed += held.saturating_sub(self.held());
-            evicted += step.keys;
-            searched += step.searched;
-            displaced += step.displaced;
-            fruitless = if step.keys == 0 && step.displaced == 0 { fruitless + 1 } else { 0 };
-        }
-        self.keyspace.evicted += evicted;
-        evicted > 0 || displaced > 0 || has_freed
-    }
-
-    /// Bytes of the records, without the leftovers that are about to be deleted.
-    fn held(&self) -> usize {
-        self.records.bytes().saturating_sub(self.keyspace.cleaner.noted_bytes())
-    }
-
-    pub(crate) fn room(&self) -> Room {
-        let max_bytes = self.keyspace.rules.max_bytes;
-        Room { pressure: self.pressure, held: self.held(), max_bytes }
     }
 
     /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).

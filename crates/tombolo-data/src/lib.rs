@@ -25,6 +25,7 @@ pub mod encoding;
 mod error;
 mod eviction;
 mod folding;
+mod freeing;
 mod hash;
 mod key;
 mod keyspace;

@@ -332,7 +332,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "data: a follower evicts the keys that another table has displaced",
         seeds: 4000,
-        file: "commit.rs",
+        file: "freeing.rs",
         right: "if self.may_write(Order::Table).is_err() {\n            return;\n        }\n\
                 \x20       let goal",
         wrong: "let goal",
