@@ -75,11 +75,14 @@ impl<S: Store> Writer<'_, '_, S> {
     fn commit_eviction(&mut self, draft: Draft) {
         let first = self.table.last_written() + 1;
         let noted = self.keyspace.cleaner.noted_bytes();
+        let stored = self.records.bytes();
         let done = self.commit_for(draft, None);
         debug_assert!(done.is_ok(), "an eviction needs no room");
         if self.keyspace.cleaner.noted_bytes() > noted {
             self.keyspace.cleaner.evictions.add(first, self.table.last_written());
         }
+        // A clear marker takes memory itself, and only hides the members.
+        while self.records.bytes() > stored && self.table.free_cleared() {}
     }
 
     /// Frees some of the records that readers do not see. Returns false if there are none.

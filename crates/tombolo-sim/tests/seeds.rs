@@ -207,6 +207,12 @@ fn the_resets_of_an_eviction_are_not_charged_to_the_chunk() {
     passes(60_002_386_872_280);
 }
 
+/// The last key that a full node evicts for a sync is deleted by a clear marker.
+#[test]
+fn an_eviction_frees_as_much_as_its_clear_marker_takes() {
+    passes(114_502_157_384_904);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

@@ -322,6 +322,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true",
     },
     Mutant {
+        name: "data: the clear marker of an eviction raises the memory",
+        seeds: 0,
+        file: "freeing.rs",
+        right: "self.records.bytes() > stored",
+        wrong: "false",
+    },
+    Mutant {
         name: "data: a volatile policy evicts keys without an expiry",
         seeds: 4000,
         file: "rules.rs",
