@@ -142,7 +142,8 @@ pub(crate) struct Visit<'v, 't, 'k> {
     pub(crate) found: &'v dyn Collection,
     pub(crate) knowledge: &'v Knowledge<'k>,
     pub(crate) waiting: &'v mut Waiting,
-    pub(crate) evictions: &'v Evictions,
+    /// The evictions whose resets must go at once. `None` while all racing resets fit the budget.
+    pub(crate) evictions: Option<&'v Evictions>,
 }
 
 impl Visit<'_, '_, '_> {
@@ -246,7 +247,7 @@ impl Visit<'_, '_, '_> {
     /// Returns true if `part` has a reset, and an increment from a present member may be on its way
     /// to it. Without the reset, that would bring the whole sum back. Such a reset stays even if it
     /// has no room: within a few rounds the member has it, or counts as absent. Only the resets of
-    /// evictions do not, because they would cause further evictions.
+    /// evictions have a budget, because they cause further evictions.
     fn is_racing(&self, part: PartKey<'_>) -> bool {
         let knowledge = self.knowledge;
         let is_only_writer = self.transaction.start.rules.is_ordered && !knowledge.has_far_peers;
@@ -254,9 +255,11 @@ impl Visit<'_, '_, '_> {
             return false;
         }
         let record = part.to_bytes();
-        let is_eviction =
-            |dot: Dot| dot.origin == self.transaction.start.writer && self.evictions.has(dot.seq);
-        knowledge.reset(&record).is_some_and(|dot| !is_eviction(dot))
+        let must_go = |dot: Dot| {
+            dot.origin == self.transaction.start.writer
+                && self.evictions.is_some_and(|it| it.has(dot.seq))
+        };
+        knowledge.reset(&record).is_some_and(|dot| !must_go(dot))
             && !knowledge.is_stable(&record)
             && !knowledge.covers(&knowledge.confirmed, &record)
             && !is_written_elsewhere(part, knowledge)

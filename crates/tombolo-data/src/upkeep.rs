@@ -341,7 +341,10 @@ impl Cleaner {
             let found = transaction.collection(&key).filter(|_| !is_spared(&key));
             let Some(found) = found else { continue };
             let before = transaction.written();
-            let Cleaner { waiting, evictions, .. } = self;
+            let racing_bytes = self.racing.bytes + found.leftover_bytes();
+            let is_crowded = racing_bytes > knowledge.limits.waiting_bytes;
+            let evictions = is_crowded.then_some(&self.evictions);
+            let waiting = &mut self.waiting;
             let mut visit = Visit { transaction, found: &*found, knowledge, waiting, evictions };
             match visit.free(waited)? {
                 Next::AtOnce => unfinished.push(key),

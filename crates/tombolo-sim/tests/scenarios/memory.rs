@@ -172,7 +172,7 @@ fn resets_beyond_the_budget_go_before_the_next_key() {
 }
 
 #[test]
-fn the_resets_of_an_eviction_do_not_wait_for_the_site_that_has_counted() {
+fn evicted_counts_beyond_the_budget_do_not_wait_for_the_site_that_has_counted() {
     let add = |at| format!("send 1 HINCRBY k{} f{} 1 \n", at / 16, at % 16);
     let counts: String = (0..48).map(add).collect();
     let script = format!(
@@ -182,4 +182,20 @@ fn the_resets_of_an_eviction_do_not_wait_for_the_site_that_has_counted() {
          read 0 DBSIZE = 3 \n wait 200 \n whole"
     );
     scenario(2, &script);
+}
+
+#[test]
+fn an_evicted_count_begins_anew_with_an_increment_that_was_on_its_way() {
+    for pause in (0..=40).step_by(10) {
+        let delay = pause + 5;
+        let script = format!(
+            "database consistency=zonal evict=allkeys-lru \n sites 2
+             start all \n wait 60 \n link all \n wait 300
+             send 0 INCRBY k0 10 \n send 1 INCRBY k0 100 \n wait 60
+             hold 1 0 ops {delay} \n send 1 INCRBY k0 1
+             short 0 \n send 0 SET k1 a \n wait {pause} \n send 0 SET k1 aa \n wait 300
+             read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n whole"
+        );
+        scenario(2, &script);
+    }
 }

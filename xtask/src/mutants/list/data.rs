@@ -297,8 +297,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: an eviction that leaves resets has freed nothing",
         seeds: 0,
         file: "upkeep.rs",
-        right: "found.leftover_bytes()",
-        wrong: "0",
+        right: "{ found.leftover_bytes() }",
+        wrong: "{ 0 }",
     },
     Mutant {
         name: "data: the resets of evictions pile up until the next round",
@@ -318,7 +318,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
         name: "data: an eviction's resets wait as long as a delete's",
         seeds: 0,
         file: "leftovers.rs",
-        right: "!is_eviction(dot)",
+        right: "!must_go(dot)",
         wrong: "true",
     },
     Mutant {
@@ -327,6 +327,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         file: "freeing.rs",
         right: "self.records.bytes() > stored",
         wrong: "false",
+    },
+    Mutant {
+        name: "data: an eviction's resets never wait for an increment on its way",
+        seeds: 0,
+        file: "upkeep.rs",
+        right: "racing_bytes > knowledge.limits.waiting_bytes",
+        wrong: "true",
     },
     Mutant {
         name: "data: a volatile policy evicts keys without an expiry",
