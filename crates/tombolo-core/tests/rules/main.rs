@@ -3,6 +3,7 @@
 
 mod alterations;
 mod batches;
+mod budgets;
 mod clocks;
 mod dialogue;
 mod differences;

@@ -1,0 +1,40 @@
+//! The alarm for deletes that exceed their budget.
+
+use tombolo_core::{
+    BTreeStore, Budget, Change, Declaration, Epochs, Incarnation, Limits, Millis, Policy, Sweep,
+    Table,
+};
+
+const PEER: Incarnation = Incarnation(2);
+const NOW: Millis = Millis(1_000_000);
+
+fn delete(table: &mut Table<BTreeStore>, count: usize) {
+    for _ in 0..count {
+        table.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: None });
+        table.write(NOW, b"k", Change::Delete);
+    }
+}
+
+fn overrun_at(table: &mut Table<BTreeStore>, now: Millis) -> u64 {
+    while table.upkeep(now, NOW, Sweep::All) {}
+    table.overruns().of(Budget::Deletes)
+}
+
+#[test]
+fn a_burst_of_deletes_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
+    let declaration = Declaration { policy: Policy::Newest, ..Declaration::default() };
+    let store = BTreeStore::default();
+    let mut table =
+        Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
+    table.set_members([PEER].into());
+    table.attach(PEER);
+
+    delete(&mut table, 200_001);
+    assert_eq!(overrun_at(&mut table, NOW), 0);
+    assert_eq!(overrun_at(&mut table, NOW.plus(11_000)), 100_000);
+
+    delete(&mut table, 100_000);
+    assert_eq!(overrun_at(&mut table, NOW.plus(11_000)), 100_000);
+    table.on_report(PEER, &table.seen(), 0, NOW.plus(12_000));
+    assert_eq!(overrun_at(&mut table, NOW.plus(30_000)), 100_000);
+}
