@@ -303,6 +303,11 @@ impl Progress {
         self.arrivals.as_ref().is_some_and(|arrivals| arrivals.unbroken)
     }
 
+    /// Returns true if no op of the peer is missing between `seen` and those of this link.
+    pub(crate) fn continues(&self, seen: u64) -> bool {
+        self.arrivals.as_ref().is_some_and(|arrivals| arrivals.from <= seen.saturating_add(1))
+    }
+
     /// The sequence number to acknowledge to the peer.
     pub(crate) fn ack(&mut self) -> u64 {
         self.arrivals.as_mut().map_or(0, |arrivals| {

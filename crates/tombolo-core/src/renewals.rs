@@ -28,7 +28,7 @@ pub struct Renewals {
     overtaken: BTreeSet<(Box<[u8]>, Original)>,
     /// True while the table is held apart from an island.
     is_held: bool,
-    /// Number of deletes that were forgotten before they were stable.
+    /// Number of deletes that did not fit, since the table last asked.
     given_up: u64,
 }
 

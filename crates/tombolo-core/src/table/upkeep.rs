@@ -90,17 +90,18 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Counts the items that a member without a link, or one that lags far behind, may need.
-    /// Forgets those whose deletes all members have confirmed.
+    /// Counts the items that were given up, if a member is away, has writes that are not merged,
+    /// or lags far behind. Forgets those whose deletes all members have confirmed.
     fn count_overruns(&mut self, now: Millis) {
         while let Some(oldest) = self.upkeep.given_up.front() {
-            let members = self.members().iter().copied();
-            let awaited: Vec<_> =
-                members.filter(|member| !self.is_confirmed_by(*member, &oldest.seen)).collect();
-            let is_overdue = now.since(oldest.at) > CONFIRMED_WITHIN;
-            if awaited.iter().any(|member| is_overdue || self.peers.get(*member).is_none()) {
+            let members = || self.members().iter().copied();
+            let is_whole = members().all(|member| {
+                self.peers.get(member).is_some_and(|it| it.continues(oldest.seen.reach(member)))
+            });
+            let is_confirmed = members().all(|member| self.is_confirmed_by(member, &oldest.seen));
+            if !is_whole || !is_confirmed && now.since(oldest.at) > CONFIRMED_WITHIN {
                 self.overruns.add(oldest.budget, oldest.items);
-            } else if !awaited.is_empty() {
+            } else if !is_confirmed {
                 return;
             }
             self.upkeep.given_up.pop_front();

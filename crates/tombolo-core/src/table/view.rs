@@ -95,7 +95,7 @@ impl<S: Store> Table<S> {
         self.content.replica().reclaimed()
     }
 
-    /// The items that this process has given up because they did not fit their budgets.
+    /// The items that this process has given up for their budgets, although a member may need them.
     pub fn overruns(&self) -> Overruns {
         self.overruns
     }

@@ -28,6 +28,7 @@ fn a_burst_of_deletes_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
         Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
     table.set_members([PEER].into());
     table.attach(PEER);
+    table.on_attach(PEER, 0);
 
     delete(&mut table, 200_001);
     assert_eq!(overrun_at(&mut table, NOW), 0);
@@ -37,4 +38,11 @@ fn a_burst_of_deletes_raises_an_alarm_only_if_a_member_does_not_confirm_it() {
     assert_eq!(overrun_at(&mut table, NOW.plus(11_000)), 100_000);
     table.on_report(PEER, &table.seen(), 0, NOW.plus(12_000));
     assert_eq!(overrun_at(&mut table, NOW.plus(30_000)), 100_000);
+
+    // The peer is back from a split, and its writes have yet to be merged.
+    table.detach(PEER);
+    table.attach(PEER);
+    table.on_attach(PEER, 5);
+    delete(&mut table, 200_001);
+    assert!(overrun_at(&mut table, NOW.plus(30_000)) > 100_000);
 }
