@@ -329,7 +329,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a forgotten member is not saved",
-        first: 522,
+        first: 489,
         file: "tombolo/src/engine/notice.rs",
         right: "self.tables.save_soon(table.name())",
         wrong: "()",
@@ -399,7 +399,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new node is filled from other sites",
-        first: 29,
+        first: 37,
         file: "tombolo-core/src/node/replication/first.rs",
         right: "near.is_empty() && !cx.catalog[id].opens_in_its_site()",
         wrong: "!far.is_empty()",
