@@ -2,7 +2,7 @@
 //!
 //! A function that returns false has found no place for its scene now.
 
-use super::faults::Fault;
+use super::faults::{Fault, split};
 use super::{Director, seconds};
 use crate::client::{self, Client, Outcome, number, text};
 use crate::cluster::Node;
@@ -144,6 +144,10 @@ impl Director {
         first.push(voter);
         self.strike(Action::StopAll, voter).await;
         self.faults = vec![Fault::Down(others)];
+        if first.len() > 2 && percent(50) {
+            // It can hear of the table only from peers that knew of none when they linked with it.
+            self.faults.extend(split(&[first[1]], &[voter]));
+        }
         self.strike(Action::SlowDisk, voter).await;
         self.mend(Fault::Down(first)).await;
         let name = &self.cluster.live_databases()[0].name;

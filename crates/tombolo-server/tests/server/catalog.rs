@@ -131,7 +131,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
 }
 
 #[apply(simulated)]
-fn a_strict_number_reaches_a_node_whose_only_peer_hears_of_it_later() {
+fn a_strict_table_is_told_to_a_node_whose_only_peer_hears_of_it_later() {
     let mut fleet = locked();
     fleet["n1"].connect().ask("tombolo create db7", "+OK|");
     fleet["n1"].connect().ask("select 2", "+OK|");
@@ -145,9 +145,10 @@ fn a_strict_number_reaches_a_node_whose_only_peer_hears_of_it_later() {
     fleet["n1"].node.admin().heal();
     fleet["n1"].node.admin().cut("n3").unwrap();
     until("n3 has db7", || has_table(&fleet, "n3", "db7"));
-    for line in ["select 7", "flushall"] {
+    for line in ["select 7", "select locks", "tombolo drop locks", "flushall"] {
         fleet.database("n3", 2).refused(line, &["TRYAGAIN"]);
     }
+    assert!(fleet["n3"].node.lacks_majority().is_some_and(|why| why.contains("strict tables")));
 }
 
 #[apply(simulated)]

@@ -125,12 +125,9 @@ impl Strict {
     pub(super) fn reach(&self, stage: Stage) {
         let mut node = self.engine.driver().lock();
         let is_first = self.shown.borrow().catalog.is_none();
-        if stage == Stage::Current || stage == Stage::Loaded && is_first {
+        let is_shown = stage == Stage::Current || stage == Stage::Loaded && is_first;
+        if is_shown {
             self.show(&mut node);
-            // Links that were made before the first catalog lack its names.
-            if is_first {
-                self.greet_all();
-            }
         }
         if stage == Stage::Current {
             // The cluster time of a process jumps when it first compares its clock.
@@ -140,8 +137,13 @@ impl Strict {
         self.shown.send_modify(|shown| {
             shown.stage = stage;
             told = shown.told.take_if(|_| stage == Stage::Current);
+            shown.told_by_peers.retain(|_| stage != Stage::Current);
             shown.told_numbers.retain(|_| stage != Stage::Current);
         });
+        // Links that were made before the first catalog lack its names.
+        if is_shown && is_first {
+            self.greet_all();
+        }
         let catalog = self.catalog.load_full().unwrap_or_default();
         // Snapshots of tables that were dropped while the node was down are removed.
         if told.is_some_and(|told| told.iter().any(|name| catalog.named(name).is_none())) {
@@ -151,14 +153,16 @@ impl Strict {
     }
 
     /// Takes in names and numbers that the log may have, further on than this node has applied.
-    pub(super) fn hear_names(&self, names: impl IntoIterator<Item = String>, numbers: Vec<u8>) {
+    pub(super) fn hear_names(&self, names: Vec<String>, numbers: Vec<u8>) {
         let mut node = self.engine.driver().lock();
         if !self.is_current() {
             let mut is_news = false;
             self.shown.send_modify(|shown| {
                 is_news = shown.told.is_none()
+                    || names.iter().any(|name| !shown.told_by_peers.contains(name))
                     || numbers.iter().any(|number| !shown.told_numbers.contains(number));
-                shown.told.get_or_insert_default().extend(names);
+                shown.told.get_or_insert_default().extend(names.iter().cloned());
+                shown.told_by_peers.extend(names);
                 shown.told_numbers.extend(numbers);
             });
             if is_news {
@@ -173,7 +177,7 @@ impl Strict {
         self.engine.mesh().links().iter().for_each(|link| self.greet(link));
     }
 
-    fn keep_names_free(&self, node: &mut Node<Host>) {
+    pub(super) fn keep_names_free(&self, node: &mut Node<Host>) {
         let mut names = self.shown_names();
         names.extend(self.shown.borrow().told.iter().flatten().cloned());
         self.engine.keep_names_free(node, names);

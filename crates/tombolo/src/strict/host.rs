@@ -61,7 +61,8 @@ pub(crate) fn start(
         ended: CancellationToken::new(),
     });
     if !names.is_empty() {
-        strict.hear_names(names, Vec::new());
+        strict.shown.send_modify(|shown| shown.told = Some(names));
+        strict.keep_names_free(&mut engine.driver().lock());
         strict.group.need();
     }
     engine.links().set_strict(Box::new(Node(Arc::downgrade(&strict))));
@@ -140,12 +141,13 @@ impl Strict {
     /// Even without any, the peer then gives no number to another table.
     pub(super) fn greet(&self, link: &Link) {
         let is_bound = self.group.is_bound();
-        let names = self.shown_names().into_iter().collect();
+        let names = self.shown_names();
         let shown = self.shown.borrow();
         let has_heard = (is_bound || shown.told.is_some()) && self.engine.upgrade().level() > 15;
         if shown.catalog.is_none() && !has_heard {
             return;
         }
+        let names = names.union(&shown.told_by_peers).cloned().collect();
         let logged = shown.catalog.iter().flat_map(|catalog| catalog.facts.numbers.keys());
         let numbers = logged.chain(&shown.told_numbers).copied().collect();
         drop(shown);

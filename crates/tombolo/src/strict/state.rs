@@ -66,8 +66,8 @@ pub(super) enum Message {
     Change { reign: u64, number: u64 },
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
-    /// The sender knows of a group, whose tables have at least these names and numbers. It is sent
-    /// on each new link, and again when the sender gets its first catalog or hears of a number.
+    /// The sender knows of a group, whose tables may have these names and numbers. It is sent
+    /// on each new link, and again when the sender gets its first catalog or hears of more.
     Names { names: Vec<String>, numbers: Vec<u8> },
     /// The time of a node, for its leader.
     Time(Told),
@@ -124,6 +124,9 @@ pub(super) struct Shown {
     /// The names that the node's files or its peers have told, if they know of a group. They count
     /// until the log has caught up.
     pub(super) told: Option<BTreeSet<String>>,
+    /// Those of them that its peers have told. Only these are passed on, because the files of a
+    /// table may have outlasted its group.
+    pub(super) told_by_peers: BTreeSet<String>,
     /// The numbers that its peers have told. They count for as long.
     pub(super) told_numbers: BTreeSet<u8>,
 }
@@ -135,7 +138,7 @@ impl Shown {
         let is_given = |number| self.catalog.iter().any(|it| it.facts.numbers.contains_key(number));
         let mut told = self.told.iter().flatten().map(String::as_str);
         told.any(|name| only.is_none_or(|only| only == name) && !is_shown(name))
-            // A peer that has only heard of a table passes on its number, but not its name.
+            // A table that is shown may have got its number since.
             || only.is_none() && !self.told_numbers.iter().all(is_given)
     }
 }

@@ -371,10 +371,17 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a link from before the catalog gets no names of strict tables",
-        first: 287,
+        first: 137,
         file: "tombolo/src/strict/applying.rs",
         right: "self.greet(link)",
         wrong: "()",
+    },
+    Planted {
+        name: "names of strict tables that were only heard are not passed on",
+        first: 956,
+        file: "tombolo/src/strict/host.rs",
+        right: "names.union(&shown.told_by_peers)",
+        wrong: "names.iter()",
     },
     Planted {
         name: "a site needs the majority of the whole cluster",
