@@ -136,8 +136,8 @@ impl<S: Store> Content<S> {
     }
 
     /// Publishes the values that have expired. See [`Feed::tell_expiries`].
-    pub fn tell_expiries(&mut self) -> bool {
-        self.feed.tell_expiries(&self.replica)
+    pub fn tell_expiries(&mut self, bracket: &'static [u8]) -> bool {
+        self.feed.tell_expiries(bracket, &self.replica)
     }
 
     /// Tells of an expired collection before a write at `time` begins its key anew.

@@ -94,6 +94,9 @@ struct Open {
     due: Vec<(Box<[u8]>, ChangeKind)>,
     /// `None` until a watcher asks for expiries on time.
     expiries: Option<Expiries>,
+    /// See [`Feed::tell_expiries`].
+    bracket: &'static [u8],
+    is_in_bracket: bool,
 }
 
 impl Feed {
@@ -153,13 +156,25 @@ impl Feed {
             if !was_told || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
+            if let Some(open) = self.open.as_mut().filter(|open| open.bracket == key) {
+                open.is_in_bracket = !after.is_empty();
+            }
         }
     }
 
     /// Publishes the values that have expired, for a watcher that does not wait for the sweep. From
     /// the first call on, they also precede every later change. Returns true if more are due.
-    pub fn tell_expiries<S: Store>(&mut self, replica: &Replica<S>) -> bool {
+    ///
+    /// None is published between the put and the delete of the record `bracket`, where it would
+    /// pass for a write of the transaction that these enclose.
+    pub fn tell_expiries<S: Store>(
+        &mut self,
+        bracket: &'static [u8],
+        replica: &Replica<S>,
+    ) -> bool {
         let Some(open) = &mut self.open else { return false };
+        open.bracket = bracket;
+        open.is_in_bracket = false;
         let expiries = open.expiries.get_or_insert_with(Expiries::new);
         expiries.refill(replica.store(), replica.time()) | self.publish_expired(replica)
     }
@@ -200,7 +215,9 @@ impl Feed {
         let is_in = |all: &[Entry], at: &Millis| all.iter().any(|it| it.expires == Some(*at));
         let gone = before.iter().filter_map(|it| it.expires.filter(|at| !is_in(after, at)));
         let told = gone.filter(|at| expiries.remove(*at, key)).count();
-        self.publish_expired(replica);
+        if self.open.as_ref().is_some_and(|open| !open.is_in_bracket) {
+            self.publish_expired(replica);
+        }
         for at in after.iter().filter_map(|it| it.expires.filter(|at| !is_in(before, at))) {
             self.expiries().into_iter().for_each(|all| all.insert(at, key, replica.time()));
         }

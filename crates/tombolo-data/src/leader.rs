@@ -1,5 +1,6 @@
 //! The work of a table's leader: requests (rule 12) and upkeep. Both are transactions.
 
+use crate::announcements::Announcement;
 use crate::call::{Call, Procedure};
 use crate::commit::{Refusal, Writer};
 use crate::encoding::PartKey;
@@ -145,7 +146,7 @@ impl<S: Store> Writer<'_, '_, S> {
         }
         let has_more = due.len() == TOLD;
         due.pop().into_iter().for_each(|last| *after = last);
-        self.table.tell_expiries(self.now) | has_more
+        self.table.tell_expiries(self.now, Announcement::RECORD) | has_more
     }
 
     /// Does one step of folding sums, if there are any to look at.

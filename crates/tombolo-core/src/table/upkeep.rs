@@ -182,9 +182,10 @@ impl<S: Store> Table<S> {
 
     /// Does one step of telling the watchers of the values that have expired by `time`, which
     /// otherwise hear of that from the sweep. Returns true if there is more to do.
-    pub fn tell_expiries(&mut self, time: Millis) -> bool {
+    /// No expiry is told between the put and the delete of the record `bracket`.
+    pub fn tell_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
-        self.content.tell_expiries()
+        self.content.tell_expiries(bracket)
     }
 
     /// The time of the next expiry that [`Table::tell_expiries`] will tell, if that is near.

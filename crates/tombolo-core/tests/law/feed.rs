@@ -6,6 +6,8 @@ use tombolo_core::{Change, ChangeKind, Limits, Millis, TooOld};
 
 const NOW: Millis = Millis(1_000);
 
+const BRACKET: &[u8] = b"bracket";
+
 fn put(value: &[u8]) -> Change<'_> {
     Change::Put { value, expires: None, owner: None }
 }
@@ -115,14 +117,29 @@ fn the_end_of_an_expired_value_is_told_as_its_delete() {
 fn an_expiry_that_was_told_is_not_told_again_beside_the_next_value() {
     let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let head = here.table.watch();
-    here.table.tell_expiries(NOW);
+    here.table.tell_expiries(NOW, BRACKET);
     here.write(NOW, b"k", Change::Put { value: b"old", expires: Some(NOW.plus(1)), owner: None });
-    here.table.tell_expiries(NOW.plus(2));
+    here.table.tell_expiries(NOW.plus(2), BRACKET);
     // A writer that has swept the old value does not name it as replaced.
     here.take_in(&there.write(NOW.plus(2), b"k", put(b"new")).unwrap());
     here.age();
     let kinds: Vec<_> = told(&here, head).into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [ChangeKind::Insert, ChangeKind::Delete, ChangeKind::Insert]);
+}
+
+#[test]
+fn a_value_that_arrives_expired_is_told_between_its_transaction_and_the_next() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
+    let head = here.table.watch();
+    here.table.tell_expiries(NOW.plus(2), BRACKET);
+    let late = Change::Put { value: b"late", expires: Some(NOW.plus(1)), owner: None };
+    let writes =
+        [(BRACKET, put(b"1")), (b"k", late), (BRACKET, Change::Delete), (BRACKET, put(b"2"))];
+    for (key, change) in writes {
+        here.take_in(&there.write(NOW, key, change).unwrap());
+    }
+    let values: Vec<_> = told(&here, head).into_iter().map(|(_, value)| value).collect();
+    assert_eq!(values, ["1", "1", "late", "2"].map(str::as_bytes));
 }
 
 #[test]

@@ -251,6 +251,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "",
     },
     Mutant {
+        name: "watch: an expiry is told inside a transaction",
+        seeds: 0,
+        file: "feed.rs",
+        right: "open.is_in_bracket = !after.is_empty();",
+        wrong: "open.is_in_bracket = false;",
+    },
+    Mutant {
         name: "watch: who is hidden is not told",
         seeds: 0,
         file: "replica/owners.rs",
