@@ -181,6 +181,29 @@ fn each_expiry_is_told_once_and_before_the_next_write_of_its_key() {
     });
 }
 
+#[test]
+fn a_server_that_is_behind_the_upkeep_tells_the_expiry_of_a_number_once() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events Ex", "+OK|");
+    let mut subscriber = server.connect();
+    subscriber.call("subscribe __keyevent@0__:expired");
+    // The sweep and the upkeep of collections take turns, and either may come first.
+    let keys: Vec<_> = (0..10).map(|at| format!("count{at}")).collect();
+    for (key, tenths) in keys.iter().zip(3..) {
+        for line in ["multi", &format!("set {key} 1 px {tenths}00"), &format!("incr {key}"), "exec"]
+        {
+            client.call(line);
+        }
+    }
+    server.stall(Duration::from_secs(5));
+    client.ask("set later 1", "+OK|");
+    client.call("publish __keyevent@0__:expired end");
+    let told = std::iter::repeat_with(|| subscriber.reply()[2].as_str().unwrap().to_owned());
+    let mut told: Vec<_> = told.take_while(|key| key != "end").collect();
+    told.sort();
+    assert_eq!(told, keys);
+}
+
 #[apply(simulated)]
 fn every_hash_that_is_written_just_after_its_last_field_has_expired_is_deleted_first() {
     let (server, mut client) = server();

@@ -18,6 +18,9 @@ use super::notices::{EXPIRED, Name};
 pub(super) struct Endings {
     /// Keys whose lifetime has ended and is not deleted yet. True once the expiry was reported.
     expired: HashMap<Arc<[u8]>, bool>,
+    /// Strings that were reported as expired, and of which nothing is left. The end of their
+    /// increments may be among the changes that are not read yet.
+    freed: HashSet<Arc<[u8]>>,
     /// Key of the collection from which the latest events deleted records.
     shrunk: Option<Arc<[u8]>>,
     /// Such keys that still had members, which a write that is not read yet may have given them.
@@ -49,12 +52,14 @@ impl Endings {
             // The increments of a number that was set go after it.
             if is_over && table.look(|at| at.has_remains(key)) {
                 self.expired.insert(Arc::clone(key), true);
+            } else if is_over {
+                self.freed.insert(Arc::clone(key));
             }
             if !is_string && !matches!(subject.aspect, Aspect::Increments(Counter, _)) {
                 self.shrunk = Some(Arc::clone(key));
             }
         } else {
-            self.expired.remove(key);
+            self.written(key);
             if notices::is_spent(subject, event) {
                 self.shrunk = Some(Arc::clone(key));
             }
@@ -85,7 +90,7 @@ impl Endings {
         event: &WatchEvent,
     ) -> &'static [Name] {
         self.refilled.remove(key);
-        let was_reported = self.expired.remove(key) == Some(true);
+        let was_reported = self.freed.remove(key) | (self.expired.remove(key) == Some(true));
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
             self.expired.insert(Arc::clone(key), true);
@@ -107,6 +112,7 @@ impl Endings {
     /// Notes that a command has written `key`.
     pub(super) fn written(&mut self, key: &[u8]) {
         self.expired.remove(key);
+        self.freed.remove(key);
     }
 
     /// Returns the key whose last member the latest events have deleted. `next` is the key of the
@@ -137,5 +143,6 @@ impl Endings {
     /// Notes that all changes so far were read.
     pub(super) fn caught_up(&mut self) {
         self.refilled = HashSet::new();
+        self.freed = HashSet::new();
     }
 }

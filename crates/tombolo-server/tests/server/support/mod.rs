@@ -36,6 +36,7 @@ pub struct Server {
     pub node: Node,
     stop: CancellationToken,
     serving: JoinHandle<()>,
+    runtime: Runtime,
     _runtime: oneshot::Sender<()>,
 }
 
@@ -94,7 +95,12 @@ impl Server {
             node.leave().await;
         });
         let ((address, http, sentinel), node) = task::block_on(told).unwrap();
-        Server { address, http, sentinel, node, stop, serving, _runtime }
+        Server { address, http, sentinel, node, stop, serving, runtime, _runtime }
+    }
+
+    /// Keeps the thread of the ports busy, while the node goes on.
+    pub fn stall(&self, time: Duration) {
+        task::block_on(self.runtime.spawn(async move { std::thread::sleep(time) })).unwrap();
     }
 
     pub fn connect(&self) -> Client {
