@@ -58,6 +58,11 @@ impl Expiries {
         }
     }
 
+    /// Keeps an expiry that was inserted from being told, also by the sweep.
+    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) {
+        self.told.extend(self.waiting.take(&(at, key.into())));
+    }
+
     fn leave_out(&mut self, at: Millis) {
         self.left_out = Some(self.left_out.map_or(at, |first| first.min(at)));
     }

@@ -215,11 +215,18 @@ impl Feed {
         let is_in = |all: &[Entry], at: &Millis| all.iter().any(|it| it.expires == Some(*at));
         let gone = before.iter().filter_map(|it| it.expires.filter(|at| !is_in(after, at)));
         let told = gone.filter(|at| expiries.remove(*at, key)).count();
-        if self.open.as_ref().is_some_and(|open| !open.is_in_bracket) {
+        let is_in_bracket = self.open.as_ref().is_some_and(|open| open.is_in_bracket);
+        if !is_in_bracket {
             self.publish_expired(replica);
         }
-        for at in after.iter().filter_map(|it| it.expires.filter(|at| !is_in(before, at))) {
-            self.expiries().into_iter().for_each(|all| all.insert(at, key, replica.time()));
+        for entry in after {
+            let new = entry.expires.filter(|at| !is_in(before, at));
+            let Some((at, expiries)) = new.zip(self.expiries()) else { continue };
+            expiries.insert(at, key, replica.time());
+            // A transaction that writes a value whose time is over announces that itself.
+            if is_in_bracket && at <= entry.stamp.millis().min(replica.time()) {
+                expiries.count_as_told(at, key);
+            }
         }
         told == before.iter().filter(|it| !after.contains(it)).count()
     }

@@ -205,6 +205,21 @@ fn a_server_that_is_behind_the_upkeep_tells_the_expiry_of_a_number_once() {
 }
 
 #[apply(simulated)]
+fn a_value_whose_time_is_over_when_it_is_written_does_not_expire_later() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events Ex", "+OK|");
+    let mut subscriber = server.connect();
+    subscriber.call("subscribe __keyevent@0__:expired");
+    tombolo_platform::task::sleep(Duration::from_secs(1));
+    for line in ["set old 1", "set old 2 pxat 1", "set new 1 pxat 1", "msetex 1 stored 1 pxat 1"] {
+        client.call(line);
+    }
+    tombolo_platform::task::sleep(Duration::from_secs(10));
+    client.call("publish __keyevent@0__:expired end");
+    ["stored", "end"].iter().for_each(|key| assert_eq!(subscriber.reply()[2], *key));
+}
+
+#[apply(simulated)]
 fn every_hash_that_is_written_just_after_its_last_field_has_expired_is_deleted_first() {
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events Eg", "+OK|");
