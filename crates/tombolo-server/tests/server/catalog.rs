@@ -253,6 +253,33 @@ fn a_drop_holds_for_a_node_that_missed_it_and_frees_the_name_and_the_number() {
 }
 
 #[apply(simulated)]
+fn a_table_with_the_name_of_a_dropped_one_is_kept_until_the_log_knows_better() {
+    let mut fleet = locked();
+    fleet.stop("n3");
+    let mut client = fleet["n1"].connect();
+    for line in ["tombolo drop locks", "tombolo create locks", "select locks", "set key new"] {
+        insist(&mut client, line);
+    }
+    fleet.stop("n2");
+    // The leader notices that it has no majority.
+    task::sleep(Duration::from_secs(10));
+    fleet.wipe("n2");
+    fleet.start("n2");
+    until("n2 is ready", || fleet["n2"].node.status().ready);
+    fleet.stop("n1");
+    fleet.start("n3");
+    let advises = |what| fleet.group("n2").alarms.iter().any(|it| it.contains(what));
+    until("n2 hears of the dropped table", || advises("keep it"));
+    assert!(!advises("tombolo drop"));
+    fleet["n2"].connect().refused("select locks", &["TRYAGAIN"]);
+    fleet.start("n1");
+    until("the table has its name", || has_table(&fleet, "n2", "locks"));
+    let mut client = fleet["n2"].connect();
+    insist(&mut client, "select locks");
+    assert_eq!(insist(&mut client, "get key"), "new");
+}
+
+#[apply(simulated)]
 fn a_namesake_from_a_split_is_set_aside_with_its_keys() {
     let fleet = locked();
     fleet.isolate("n3");

@@ -62,8 +62,15 @@ impl Strict {
         let mut shadowed = self.engine.tables().all_named();
         shadowed.retain(|table| table.name() != table.declared_name());
         shadowed.sort_by_key(|table| table.id());
+        let is_current = self.is_current();
         status.alarms.extend(shadowed.iter().map(|table| {
             let [now, name] = [table.name(), table.declared_name()];
+            if !is_current {
+                return format!(
+                    "the table {name} is called {now} while a strict table may have its name; \
+                     keep it, and bring back a majority of the voters"
+                );
+            }
             format!(
                 "a node that did not know the strict table {name} has created another of that \
                  name, which is now called {now}; copy the keys that you need, and run `tombolo \
