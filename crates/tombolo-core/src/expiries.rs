@@ -58,9 +58,10 @@ impl Expiries {
         }
     }
 
-    /// Keeps an expiry that was inserted from being told, also by the sweep.
-    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) {
-        self.told.extend(self.waiting.take(&(at, key.into())));
+    /// Keeps an expiry that was inserted from being told, also by the sweep. Returns true if it was
+    /// still to be told.
+    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) -> bool {
+        self.waiting.take(&(at, key.into())).is_some_and(|item| self.told.insert(item))
     }
 
     fn leave_out(&mut self, at: Millis) {

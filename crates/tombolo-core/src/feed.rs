@@ -148,6 +148,10 @@ impl Feed {
         if self.open.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
+            if self.next_expiry().is_some_and(|at| at <= replica.time()) {
+                self.publish_overtaken(key, before, replica.time(), replica);
+                self.publish_string_beside(key, after, replica);
+            }
             let is_told = |it: &Entry| replica.hides(it.as_ref().owner()) || after.contains(it);
             // The end of a lease or a process is told once, when its records are hidden.
             let was_told = self.follow_expiries(key, before, after, replica)
@@ -163,10 +167,12 @@ impl Feed {
     }
 
     /// Publishes the values that have expired, for a watcher that does not wait for the sweep. From
-    /// the first call on, they also precede every later change. Returns true if more are due.
+    /// the first call on, a change follows the expiry of its own key, and one step of the others.
+    /// Returns true if more are due.
     ///
-    /// None is published between the put and the delete of the record `bracket`, where it would
-    /// pass for a write of the transaction that these enclose.
+    /// Between the put and the delete of the record `bracket`, an expiry would pass for a write of
+    /// the transaction that these enclose. So only those of the written keys are published there,
+    /// each right after a [`Shown`](ChangeKind::Shown) of `bracket`.
     pub fn tell_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
@@ -203,6 +209,46 @@ impl Feed {
         true
     }
 
+    /// Publishes the expiry of a string whose key the record `part` begins anew, as a collection.
+    fn publish_string_beside<S: Store>(
+        &mut self,
+        part: &[u8],
+        held: &[Entry],
+        replica: &Replica<S>,
+    ) {
+        if let Some(Entry { value: Some(value), stamp, .. }) = held.last()
+            && let Some(key) = replica.store().gaining(part, value).filter(|key| *key != part)
+        {
+            // An increment that arrives late was made while the string was there.
+            let written = stamp.millis().min(replica.time());
+            self.publish_overtaken(key, &replica.values(key), written, replica);
+        }
+    }
+
+    /// Publishes the expiry of what `key` held `before` a change at `time`, if that still waits for
+    /// its turn.
+    fn publish_overtaken<S: Store>(
+        &mut self,
+        key: &[u8],
+        before: &[Entry],
+        time: Millis,
+        replica: &Replica<S>,
+    ) {
+        let Some(expiries) = self.expiries() else { return };
+        let unhidden = before.iter().filter(|it| !replica.hides(it.as_ref().owner()));
+        let deadlines = unhidden.map(|it| it.expires.filter(|at| *at <= time));
+        if deadlines.clone().all(|passed| passed.is_some())
+            && deadlines.flatten().filter(|at| expiries.count_as_told(*at, key)).count() > 0
+            && let Some(expiry) = change_between(key, before, &[], replica)
+        {
+            if let Some(open) = self.open.as_ref().filter(|open| open.is_in_bracket) {
+                let mark = standing(open.bracket, ChangeKind::Shown, ChangeKind::Hidden, replica);
+                self.publish(mark);
+            }
+            self.publish(Some(expiry));
+        }
+    }
+
     /// Notes the expiries of a change. Returns true if all values that went were told as expired.
     fn follow_expiries<S: Store>(
         &mut self,
@@ -214,7 +260,7 @@ impl Feed {
         let Some(expiries) = self.expiries() else { return false };
         let is_in = |all: &[Entry], at: &Millis| all.iter().any(|it| it.expires == Some(*at));
         let gone = before.iter().filter_map(|it| it.expires.filter(|at| !is_in(after, at)));
-        let told = gone.filter(|at| expiries.remove(*at, key)).count();
+        let told: Vec<_> = gone.filter(|at| expiries.remove(*at, key)).collect();
         let is_in_bracket = self.open.as_ref().is_some_and(|open| open.is_in_bracket);
         if !is_in_bracket {
             self.publish_expired(replica);
@@ -228,7 +274,10 @@ impl Feed {
                 expiries.count_as_told(at, key);
             }
         }
-        told == before.iter().filter(|it| !after.contains(it)).count()
+        // Siblings with one deadline share an item of the index.
+        before
+            .iter()
+            .all(|it| after.contains(it) || it.expires.is_some_and(|at| told.contains(&at)))
     }
 
     /// Publishes the replica's last change, which has freed cleared events of `key` (rule 15).

@@ -182,7 +182,8 @@ impl<S: Store> Table<S> {
 
     /// Does one step of telling the watchers of the values that have expired by `time`, which
     /// otherwise hear of that from the sweep. Returns true if there is more to do.
-    /// No expiry is told between the put and the delete of the record `bracket`.
+    /// Between the put and the delete of the record `bracket`, only the expiries of the written
+    /// keys are told, each right after a [`Shown`](crate::ChangeKind::Shown) of `bracket`.
     pub fn tell_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.tell_expiries(bracket)

@@ -143,6 +143,40 @@ fn a_value_that_arrives_expired_is_told_between_its_transaction_and_the_next() {
 }
 
 #[test]
+fn an_expiry_precedes_the_next_write_of_its_key_however_many_others_wait() {
+    let write = (&b"k"[..], put(b"new"));
+    let enclosed = [(BRACKET, put(b"1")), write, (BRACKET, Change::Delete)];
+    for (writes, expected) in [(&[write][..], "old new"), (&enclosed, "1 1 old new 1")] {
+        let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
+        here.table.watch();
+        here.table.tell_expiries(NOW, BRACKET);
+        let short = |value| Change::Put { value, expires: Some(NOW.plus(1)), owner: None };
+        (0..300_u32).for_each(|key| _ = here.write(NOW, &key.to_be_bytes(), short(b"other")));
+        here.write(NOW, b"k", short(b"old"));
+        let head = here.table.watch();
+        writes.iter().for_each(|(key, change)| _ = here.write(NOW.plus(2), key, *change));
+        while here.table.tell_expiries(NOW.plus(2), BRACKET) {}
+        let values = told(&here, head).into_iter().map(|(_, value)| value);
+        let values: Vec<_> = values.filter(|value| value != b"other").collect();
+        assert_eq!(values.join(&b' '), expected.as_bytes());
+    }
+}
+
+#[test]
+fn siblings_with_one_deadline_expire_once() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
+    here.table.watch();
+    here.table.tell_expiries(NOW, BRACKET);
+    let short = Change::Put { value: b"old", expires: Some(NOW.plus(1)), owner: None };
+    here.write(NOW, b"k", short);
+    here.take_in(&there.write(NOW, b"k", short).unwrap());
+    let head = here.table.watch();
+    here.table.tell_expiries(NOW.plus(2), BRACKET);
+    here.write(NOW.plus(2), b"k", Change::Delete);
+    assert_eq!(told(&here, head), [(ChangeKind::Delete, b"old".to_vec())]);
+}
+
+#[test]
 fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
     let head = here.table.watch();

@@ -205,6 +205,49 @@ fn a_server_that_is_behind_the_upkeep_tells_the_expiry_of_a_number_once() {
 }
 
 #[apply(simulated)]
+fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
+    let ends = [
+        ("set K 1 pxat T", "expired"),
+        ("set K 1 pxat T;incr K", "expired"),
+        ("sadd K a;pexpireat K T", "expired"),
+    ];
+    let next = [("incr K", "incrby"), ("set K 1", "set"), ("hset K a 2", "hset"), ("del K", "")];
+    let field = (("hsetex K pxat T fields 1 a 1", "hexpired del"), ("hset K a 2", "hset"));
+    let stories = ends.into_iter().flat_map(|end| next.map(|write| (end, write)));
+    let stories: Vec<_> = stories.chain([field]).collect();
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    let now: u64 = client.call("time")[0].as_str().unwrap().parse().unwrap();
+    let deadline = format!("{}000", now + 5);
+    // Expiries of one millisecond are told in the order of their records.
+    let crowd: String = (0..2000).map(|at| format!("a{at} 1 ")).collect();
+    client.ask(&format!("msetex 2000 {crowd}pxat {deadline}"), ":1|");
+    for (at, ((end, _), _)) in stories.iter().enumerate() {
+        let lines = end.replace('K', &format!("k{at}")).replace('T', &deadline);
+        lines.split(';').for_each(|line| _ = client.call(line));
+    }
+    let [mut subscriber, mut looker] = [(); 2].map(|()| server.connect());
+    subscriber.call("psubscribe __keyspace@0__:k*");
+    client.call("multi");
+    for (at, (_, (write, _))) in stories.iter().enumerate() {
+        client.call(&write.replace('K', &format!("k{at}")));
+    }
+    while looker.call("exists a0") == 1 {
+        tombolo_platform::task::sleep(Duration::from_millis(1));
+    }
+    client.call("exec");
+    tombolo_platform::task::sleep(Duration::from_secs(4));
+    client.call("publish __keyspace@0__:k end");
+    let told: Vec<_> =
+        std::iter::repeat_with(|| subscriber.reply()).take_while(|it| it[3] != "end").collect();
+    for (at, ((end, expiry), (write, event))) in stories.iter().enumerate() {
+        let of_key = told.iter().filter(|it| it[2] == format!("__keyspace@0__:k{at}"));
+        let names: Vec<_> = of_key.map(|it| it[3].as_str().unwrap()).collect();
+        assert_eq!(names.join(" "), format!("{expiry} {event}").trim(), "{end}, then {write}");
+    }
+}
+
+#[apply(simulated)]
 fn a_value_whose_time_is_over_when_it_is_written_does_not_expire_later() {
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events Ex", "+OK|");

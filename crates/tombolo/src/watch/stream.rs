@@ -126,7 +126,8 @@ impl Watch {
         self
     }
 
-    /// Makes the watch also emit the changes of [`Announcement::RECORD`].
+    /// Makes the watch also emit the changes of [`Announcement::RECORD`]. A [`WatchEvent::Shown`]
+    /// of it says that the next change is an expiry, and no write of the transaction.
     #[must_use]
     pub fn with_announcements(mut self) -> Watch {
         self.tells_announcements = true;

@@ -258,6 +258,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "open.is_in_bracket = false;",
     },
     Mutant {
+        name: "watch: a write overtakes the expiry of its key",
+        seeds: 0,
+        file: "feed.rs",
+        right: "self.publish_overtaken(key, before, replica.time(), replica);",
+        wrong: "self.publish_overtaken(key, &[], replica.time(), replica);",
+    },
+    Mutant {
         name: "watch: who is hidden is not told",
         seeds: 0,
         file: "replica/owners.rs",

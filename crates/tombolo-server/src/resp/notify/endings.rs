@@ -25,6 +25,10 @@ pub(super) struct Endings {
     shrunk: Option<Arc<[u8]>>,
     /// Such keys that still had members, which a write that is not read yet may have given them.
     refilled: HashSet<Arc<[u8]>>,
+    /// Keys that were reported as expired, and that the present transaction has written since.
+    rewritten: HashSet<Arc<[u8]>>,
+    /// See [`Endings::mark_next`].
+    is_marked: bool,
 }
 
 impl Endings {
@@ -90,7 +94,7 @@ impl Endings {
         event: &WatchEvent,
     ) -> &'static [Name] {
         self.refilled.remove(key);
-        let was_reported = self.freed.remove(key) | (self.expired.remove(key) == Some(true));
+        let was_reported = self.written(key);
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
             self.expired.insert(Arc::clone(key), true);
@@ -109,10 +113,40 @@ impl Endings {
         if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
     }
 
-    /// Notes that a command has written `key`.
-    pub(super) fn written(&mut self, key: &[u8]) {
-        self.expired.remove(key);
-        self.freed.remove(key);
+    /// Notes that a command has written `key`. Returns true if it was reported as expired.
+    fn written(&mut self, key: &[u8]) -> bool {
+        self.freed.remove(key) | (self.expired.remove(key) == Some(true))
+    }
+
+    /// Notes that a transaction with announcements has written `key`.
+    pub(super) fn written_in_transaction(&mut self, key: &Arc<[u8]>) {
+        if self.written(key) {
+            self.rewritten.insert(Arc::clone(key));
+        }
+    }
+
+    /// Notes that the next change is no write of the present transaction, but the expiry of a
+    /// record that it replaces.
+    pub(super) fn mark_next(&mut self) {
+        self.is_marked = true;
+    }
+
+    /// Returns true if `event` is such an expiry, and `key` was not reported as expired.
+    pub(super) fn is_overtaken(
+        &mut self,
+        table: &RawTable,
+        key: &[u8],
+        event: &WatchEvent,
+    ) -> bool {
+        let is_marked = std::mem::take(&mut self.is_marked);
+        let WatchEvent::Delete { expires: Some(at), .. } = event else { return false };
+        is_marked && notices::has_passed(table, *at) && !self.rewritten.contains(key)
+    }
+
+    /// Notes that all changes of a transaction with announcements were read.
+    pub(super) fn end_transaction(&mut self) {
+        self.rewritten = HashSet::new();
+        self.is_marked = false;
     }
 
     /// Returns the key whose last member the latest events have deleted. `next` is the key of the
@@ -137,7 +171,8 @@ impl Endings {
 
     /// Returns true if this announcement shows that its key was emptied before.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
-        self.refilled.remove(it.key) && it.name == "new"
+        let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
+        (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"
     }
 
     /// Notes that all changes so far were read.

@@ -331,7 +331,9 @@ impl Followed {
                     self.tell_emptied(notifier, endings, None);
                     announced.get_or_insert_default().extend_from_slice(value);
                 }
+                WatchEvent::Shown { key, .. } if self.is_announcement(key) => endings.mark_next(),
                 WatchEvent::Delete { key, .. } if self.is_announcement(key) => {
+                    endings.end_transaction();
                     let all = announced.take().unwrap_or_default();
                     self.tell_announced(notifier, endings, &all);
                     // As in Redis, a command invalidates its key even if it has changed nothing.
@@ -411,10 +413,10 @@ impl Followed {
         let key = if is_member { subject.key.into() } else { Arc::clone(key) };
         let is_member = is_member || self.table.kind() == tombolo::Kind::Bag;
         let database = self.database.load(Ordering::Relaxed);
+        let is_announced = is_announced && !matches!(event, WatchEvent::Shown { .. });
+        let is_news = !is_announced || endings.is_overtaken(&self.table, &key, event);
         // The channels of notifications have the number of the database in their names.
-        if is_announced && !matches!(event, WatchEvent::Shown { .. }) {
-            endings.written(&key);
-        } else if database != UNNUMBERED {
+        if is_news && database != UNNUMBERED {
             self.tell_emptied(notifier, endings, Some(&key));
             let names = endings.names(&self.table, &key, subject, event);
             // As in Redis, a command is one event, also if it changes several records.
@@ -424,6 +426,9 @@ impl Followed {
                 notifier.notices.tell(&notifier.node, database, names, &key);
                 turn.latest = notice;
             }
+        }
+        if is_announced {
+            endings.written_in_transaction(&key);
         }
         turn.note(key, is_member);
     }
