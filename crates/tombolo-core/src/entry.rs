@@ -76,9 +76,14 @@ impl EntryRef<'_> {
         self.mark.original.unwrap_or(Original { stamp: self.stamp, origin: self.dot.origin })
     }
 
-    /// The rank of the event among those of its key.
+    /// The rank of the event among those of its key, where one removes the others (rule 7).
     pub fn rank(&self) -> Rank {
-        Rank(self.mark.epoch, self.original(), self.stamp, self.dot)
+        Rank(self.mark.epoch, self.recency())
+    }
+
+    /// The place of the event among those that stay side by side (rule 8).
+    pub fn recency(&self) -> Recency {
+        Recency(self.original(), self.stamp, self.dot)
     }
 
     /// A copy of the entry that owns its value.
@@ -105,10 +110,14 @@ pub fn fingerprint_of(key: &[u8], entry: &EntryRef<'_>) -> Option<u64> {
     Some(xxh3_64_with_seed(value, xxh3_64_with_seed(key, dot ^ expires)))
 }
 
-/// Rank of an event among those of its key: by epoch, then by the write that made its value. Stamp
-/// and dot decide between renewals of one value.
+/// Rank of an event among those of its key: by epoch, then by recency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Rank(pub u8, pub Original, pub Stamp, pub Dot);
+pub struct Rank(pub u8, pub Recency);
+
+/// Order of events in time: by the write that made the value. Stamp and dot decide between renewals
+/// of one value. An expiry covers members in this order, so the newest sibling is the last to go.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Recency(pub Original, pub Stamp, pub Dot);
 
 /// One event of a key, owned. See [`EntryRef`].
 #[derive(Clone, PartialEq, Eq, Debug)]

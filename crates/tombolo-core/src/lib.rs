@@ -58,7 +58,9 @@ pub use declaration::{
     Arguments, Consistency, Declaration, DeclarationError, Encoding, Epochs, Evict, Kind, Merge,
     OwnerDown, Past, Policy, PolicyFacts, Versioned,
 };
-pub use entry::{Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, fingerprint_of};
+pub use entry::{
+    Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, Recency, fingerprint_of,
+};
 pub use error::{AdminError, DeclarationMismatch, DeclareError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
 pub use fragment::{FIRST_LOGGED, fragment_of, full_name, is_full_name, is_table_name, split_name};

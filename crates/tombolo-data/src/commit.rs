@@ -114,7 +114,6 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             rules,
             now: stamp.millis(),
             stamp,
-            epoch: self.table.epoch(),
             writer,
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
@@ -393,6 +392,11 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
 
     /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
     pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
+        // Release 0.2 orders siblings by rank. It might keep another one, and delete this one.
+        let is_disputed = !resolvable.siblings.is_sorted_by_key(|it| it.as_ref().rank());
+        if is_disputed && !self.keyspace.has_level_16 {
+            return None;
+        }
         let value = match resolved {
             Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
             Resolved::Delete | Resolved::Keep(_) => None,

@@ -24,8 +24,6 @@ pub struct Start {
     pub(crate) now: Millis,
     /// The stamp that the table's next write would get.
     pub(crate) stamp: Stamp,
-    /// The epoch that the table's next write would get.
-    pub(crate) epoch: u8,
     /// The id under which increments are summed and elements are placed.
     pub(crate) writer: Incarnation,
     /// The leader, for all this node knows. In a strict table it equals `writer`.
@@ -68,7 +66,6 @@ impl Start {
             rules,
             now,
             stamp: Stamp(0),
-            epoch: 0,
             writer,
             leader: writer,
             is_proposal: false,
@@ -189,7 +186,7 @@ impl<'a> Transaction<'a> {
         spare: Option<Box<Writes>>,
     ) -> Self {
         let mut writes = start.room.map(|_| spare.unwrap_or_default());
-        writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp, start.epoch));
+        writes.iter_mut().for_each(|writes| writes.begin(start.writer, start.stamp));
         Transaction {
             records,
             start,

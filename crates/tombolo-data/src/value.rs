@@ -153,7 +153,7 @@ fn show_counter<R>(
     found.sums(&[], &mut |sum| {
         total = total + Sum::total_in(sum.entry().value);
         let entry = sum.version();
-        newest = newest.filter(|newest| newest.wins_over(&entry)).or(Some(entry));
+        newest = newest.filter(|newest| newest.recency() > entry.recency()).or(Some(entry));
     });
     let newest = newest.expect("a counter has a sum");
     let digits = total.added_to(base.and_then(|base| base.value));

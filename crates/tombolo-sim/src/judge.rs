@@ -62,7 +62,7 @@ pub fn shown<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a [u8]> {
 #[deny(clippy::wildcard_enum_match_arm)]
 fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
     match policy {
-        // Siblings are sorted by rank (rule 7), the newest last.
+        // Siblings are sorted by time (rule 8), the newest last.
         Policy::LastWriterWins
         | Policy::Newest
         | Policy::MergeOnly
@@ -70,9 +70,9 @@ fn preferred<'a>(policy: &Policy, siblings: &'a [Entry]) -> Option<&'a Entry> {
         | Policy::Lua(_)
         | Policy::Ignore
         | Policy::YieldIsland => siblings.last(),
-        // The rank breaks ties between equal versions, so that all nodes choose the same sibling.
+        // The time breaks ties between equal versions, so that all nodes choose the same sibling.
         Policy::LastVersion(_) | Policy::LastModified { .. } => {
-            siblings.iter().max_by_key(|entry| (version(entry), entry.as_ref().rank()))
+            siblings.iter().max_by_key(|entry| (version(entry), entry.as_ref().recency()))
         }
         _ => unreachable!("clippy refuses a policy without an arm"),
     }

@@ -3,8 +3,8 @@
 use foldhash::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Stamp,
-    TableId, VersionVector,
+    Declaration, Dot, Epochs, Incarnation, Kind, Mark, Millis, Original, OwnerDown, Rank, Recency,
+    Stamp, TableId, VersionVector,
 };
 use tombolo_data::{Aspect, Subject};
 
@@ -73,7 +73,7 @@ impl Op {
     /// Returns the rank, which orders the events of a key (rule 7).
     pub fn rank(&self) -> Rank {
         let own = Original { stamp: self.stamp, origin: self.dot.origin };
-        Rank(self.mark.epoch, self.mark.original.unwrap_or(own), self.stamp, self.dot)
+        Rank(self.mark.epoch, Recency(self.mark.original.unwrap_or(own), self.stamp, self.dot))
     }
 }
 

@@ -49,7 +49,8 @@ fn the_oracles_allow_what_the_rules_do() {
         (51_720_043_883_372, "a full cache restores a lifetime, and reclaims it to make room"),
         (158_338_516_458_646, "a value goes with its owner before it meets an older one"),
         (43_147_352_412, "an increment takes over an expiry that its transaction then changes"),
-        (43_147_367_944, "the member of a later epoch wins, and has expired"),
+        (43_147_367_944, "the older of two members is of a later epoch, and has expired"),
+        (260_708_965_048_020, "the same, and the newer member is kept alive"),
         (203_696_996_850_832, "one member turns a collection into a tree, beyond the limit"),
         (110_677_691_751_620, "a lone node knows no clock of a member, and keeps an expired value"),
         (233_502_066_331_116, "a paused table notices the absence of a member late"),
@@ -218,7 +219,7 @@ fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [
         (1_302_444, "the leaders of two sites seal the same sums"),
         (1_305_070, "a table opens before its filling has begun"),
-        (1_305_824, "the write of a later epoch counts as the later one"),
+        (1_305_824, "the older of two writes is of a later epoch"),
     ] {
         let failure = run_seed(seed, 600, false).failure;
         assert!(failure.is_none(), "{case}: {failure:?}");

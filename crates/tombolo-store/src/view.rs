@@ -13,7 +13,7 @@ use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 pub trait View: Send + Sync {
     /// Selects what a reader sees of `key`.
     ///
-    /// `siblings` are the visible entries, in ascending rank, so that the newest is the last. There
+    /// `siblings` are the visible entries, ordered by time, so that the newest is the last. There
     /// are at least two, and their values are not all equal. This is called for every read of such
     /// a key, so it should be quick and must not wait.
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> Shown;
@@ -238,7 +238,7 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         see: impl FnOnce(Option<EntryRef<'_>>) -> R,
     ) -> R {
         let visible = siblings.filter(|entry| self.sees(entry));
-        let Some(newest) = visible.clone().max_by_key(EntryRef::rank) else {
+        let Some(newest) = visible.clone().max_by_key(EntryRef::recency) else {
             return see(None);
         };
         if visible.clone().all(|entry| entry.value == newest.value) {
@@ -251,7 +251,7 @@ impl<N: Fn() -> Millis> Look<'_, N> {
             _ => &Newest,
         };
         let mut siblings: Vec<EntryRef<'_>> = visible.collect();
-        siblings.sort_unstable_by_key(EntryRef::rank);
+        siblings.sort_unstable_by_key(EntryRef::recency);
         let shown = view.view(key, &siblings);
         see(shown.entry(&siblings).filter(|entry| is_unexpired(entry, &self.now)))
     }
@@ -267,11 +267,11 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         record.shown().iter().any(|event| self.sees(&event.entry()))
     }
 
-    /// The visible entries of a key, in ascending rank.
+    /// The visible entries of a key, the newest last.
     pub(crate) fn siblings(&self, record: &Record) -> Vec<Kept> {
         let visible = record.shown().iter().filter(|event| self.sees(&event.entry()));
         let mut siblings: Vec<Kept> = visible.cloned().map(Kept).collect();
-        siblings.sort_unstable_by_key(|kept| kept.entry().rank());
+        siblings.sort_unstable_by_key(|kept| kept.entry().recency());
         siblings
     }
 

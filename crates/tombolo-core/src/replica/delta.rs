@@ -155,7 +155,7 @@ impl Delta {
         after.retain(|entry| !self.removes(entry.dot));
         after.extend(new.filter(|entry| entry.value.is_some()).map(|entry| entry.to_entry()));
         // The new value is not always the newest: a sibling that stays may have a higher stamp.
-        after.sort_by_key(|entry| entry.as_ref().rank());
+        after.sort_by_key(|entry| entry.as_ref().recency());
         self.recorded = Some((before, after));
     }
 

@@ -339,7 +339,7 @@ impl<S: Store> Replica<S> {
                 found.push(entry.to_entry());
             }
         });
-        found.sort_by_key(|entry| entry.as_ref().rank());
+        found.sort_by_key(|entry| entry.as_ref().recency());
         found
     }
 

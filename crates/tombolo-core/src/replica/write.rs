@@ -98,13 +98,12 @@ impl<S: Store> Replica<S> {
         let mut has_expired = false;
         let is_visible = |entry: &EntryRef<'_>| {
             let is_visible = entry.is_visible(now);
-            newest = newest.max(is_visible.then(|| (entry.mark.epoch, entry.original())));
+            newest = newest.max(is_visible.then(|| entry.original()));
             has_expired |= !is_visible;
             is_visible
         };
         self.take(key, is_visible, None);
-        let (_, original) = newest?;
-        let mark = Mark { epoch: self.epoch(), original: Some(original), ..Mark::default() };
+        let mark = Mark { epoch: self.epoch(), original: Some(newest?), ..Mark::default() };
         if has_expired {
             self.take(key, |_| true, None);
         }
@@ -148,13 +147,13 @@ impl<S: Store> Replica<S> {
             }
             visible |= !hidden && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
-            meant = meant.max(Some((entry.is_visible(now), entry.mark.epoch, entry.original())));
+            meant = meant.max(Some((entry.is_visible(now), entry.original(), entry.mark.epoch)));
             delta.remove(Removed::of(key, &entry));
         });
-        let newest = meant.map(|(.., original)| original);
+        let newest = meant.map(|(_, original, _)| original);
         let epoch = match (change, meant) {
             // In a later epoch, these would rank above the writes that have replaced the value.
-            (Change::Renew { .. } | Change::Retract, Some((_, epoch, _))) => epoch,
+            (Change::Renew { .. } | Change::Retract, Some((.., epoch))) => epoch,
             _ => self.epoch(),
         };
         let (expires, owner, original) = match change {

@@ -59,11 +59,6 @@ impl<S: Store> Table<S> {
         self.content.replica().last_written()
     }
 
-    /// The epoch that events written now carry. The events of a log all carry 0.
-    pub fn epoch(&self) -> u8 {
-        if self.is_strict { 0 } else { self.content.replica().epoch() }
-    }
-
     /// The highest stamp given out or observed.
     pub fn last_stamp(&self) -> Stamp {
         self.content.replica().last_stamp()

@@ -52,7 +52,7 @@ fn an_outcome_belongs_to_the_owner_of_the_value_that_it_keeps() {
     let mut nodes = ORIGINS.map(|id| Replica::new(id, &Setup::siblings()));
     let put = |value: &'static [u8]| Change::Put { value, expires: None, owner: None };
     let first = [0, 1].map(|at| nodes[at].write(NOW, b"k", put([b"x", b"y"][at])).unwrap());
-    let newest = first.iter().max_by_key(|op| op.entry.as_ref().rank()).unwrap();
+    let newest = first.iter().max_by_key(|op| op.entry.as_ref().recency()).unwrap();
     nodes[2].take_in(&first[0]);
     nodes[2].take_in(&first[1]);
     let outcome = nodes[2].resolve(NOW, b"k", true).unwrap();

@@ -75,7 +75,7 @@ impl Write {
 
     /// The entry that the record will show, if the transaction's first write has the stamp `first`.
     /// Its dot is not known yet.
-    fn entry(&self, first: Stamp, epoch: u8) -> Option<EntryRef<'_>> {
+    fn entry(&self, first: Stamp) -> Option<EntryRef<'_>> {
         let original = match self.kind {
             Kind::Delete => return None,
             Kind::Put(_) => None,
@@ -85,7 +85,7 @@ impl Write {
         // A lifetime hides members by their stamps, which must stay within the transaction's
         // millisecond.
         let stamp = Stamp(first.0.saturating_add(self.serial).min(first.0 | 0xffff));
-        let mark = Mark { epoch, original, ..Mark::default() };
+        let mark = Mark { original, ..Mark::default() };
         Some(EntryRef { dot, stamp, mark, expires: self.expires, value: Some(&self.value) })
     }
 
@@ -181,8 +181,6 @@ pub(crate) struct Writes {
     order: Vec<usize>,
     /// The stamp of the first write.
     first: Stamp,
-    /// The epoch of the writes, by which they rank among the stored records of a member.
-    epoch: u8,
     /// The index of the written keys, once a scan or a count has needed it.
     pub(crate) keys: Option<Box<WrittenKeys>>,
     /// Buffer for the key of a collection's record.
@@ -203,12 +201,11 @@ type Spared = dyn Fn(&[u8]) -> bool + Send + Sync;
 impl Writes {
     /// Prepares the buffer for a transaction of `writer` whose first write has the stamp `first`.
     #[inline]
-    pub(crate) fn begin(&mut self, writer: Incarnation, first: Stamp, epoch: u8) {
+    pub(crate) fn begin(&mut self, writer: Incarnation, first: Stamp) {
         debug_assert!(self.is_empty(), "a transaction begins without writes");
         self.records.seed = writer.0;
         self.touched.seed = writer.0;
         self.first = first;
-        self.epoch = epoch;
     }
 
     #[inline]
@@ -311,14 +308,14 @@ impl Writes {
     #[inline]
     pub(crate) fn entry(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
         let at = self.records.find(record)?;
-        Some(self.records.get(at).1.entry(self.first, self.epoch))
+        Some(self.records.get(at).1.entry(self.first))
     }
 
     /// As [`Writes::entry`], but only for a write since the last read of its collection.
     pub(crate) fn pending(&self, record: &[u8]) -> Option<Option<EntryRef<'_>>> {
         let at = self.records.find(record)?;
         let (_, write) = self.records.get(at);
-        write.is_pending.then(|| write.entry(self.first, self.epoch))
+        write.is_pending.then(|| write.entry(self.first))
     }
 
     /// Writes a record. `is_part` is true if it belongs to a collection.
@@ -442,7 +439,7 @@ impl Writes {
             let (record, write) = self.records.get_mut(at);
             let part = PartKey::parse(record).expect("only records of collections are pending");
             write.is_pending = false;
-            copy = copy.with(part, write.entry(self.first, self.epoch), now);
+            copy = copy.with(part, write.entry(self.first), now);
         }
         Some(Arc::clone(touched.copy.insert(copy)))
     }

@@ -244,11 +244,10 @@ impl World {
         }
         let stamp = |dot: Option<&Dot>| self.op(*dot.expect("there is a write")).stamp;
         let last = stamp(dots.last());
-        let epoch = self.op(dots[0]).written_in;
         let commit = Commit {
             times: time..=last.millis().0.max(time),
             latest: self.clients.latest,
-            stamps: (epoch, stamp(dots.first()).0)..=(epoch, last.0),
+            stamps: stamp(dots.first()).0..=last.0,
             knew,
             replaced,
             versions: self.lifetime_versions(dots),

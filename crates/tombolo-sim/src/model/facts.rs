@@ -25,8 +25,8 @@ pub(crate) struct Commit {
     pub(crate) times: RangeInclusive<u64>,
     /// The latest time that any process had had.
     pub(crate) latest: u64,
-    /// The epochs and stamps of its writes, which order concurrent values.
-    pub(crate) stamps: RangeInclusive<(u8, u64)>,
+    /// The stamps of its writes, which order concurrent values.
+    pub(crate) stamps: RangeInclusive<u64>,
     /// The writer's knowledge of each earlier transaction.
     pub(crate) knew: Vec<Known>,
     /// The transactions with a record that this one has replaced, directly or through others.
@@ -375,15 +375,10 @@ impl Facts {
         old.by < new.by && (old.renewed_by.iter().any(is_beside) || is_extended())
     }
 
-    /// Tests if a concurrent value of the fact's member that `counts` may be the later one.
-    fn is_outranked(
-        &self,
-        commits: &[Commit],
-        fact: &Fact,
-        counts: impl Fn(&Fact) -> bool,
-    ) -> bool {
+    /// Tests if a concurrent value of the fact's member may be the later one.
+    fn is_outranked(&self, commits: &[Commit], fact: &Fact) -> bool {
         let is_value = |fact: &Fact| fact.of != Type::List && matches!(fact.what, What::Value(_));
-        self.all.iter().filter(|other| counts(other)).any(|other| {
+        self.all.iter().any(|other| {
             (other.of, &other.name) == (fact.of, &fact.name)
                 && (is_value(other) && is_value(fact))
                 && !commits[fact.by].outranks(&commits[other.by])
@@ -433,19 +428,10 @@ impl Facts {
             let may_show = !is_whole && self.was_missed(fact);
             return if may_show { Verdict::Open } else { Verdict::Expired };
         }
-        // After an alteration, the winner may be the older value, and end with an earlier deadline.
-        let epoch = |it: &Fact| commits[it.by].stamps.start().0;
-        let has_won_and_ended = |it: &Fact| {
-            (it.is_part() && epoch(it) > epoch(fact))
-                && (reader.knows[it.by] > Known::No && !it.is_removed_for(commits, reader.knows))
-                && self.may_expire(commits, it, reader.latest)
-        };
         let is_open = reader.knows[fact.by] != Known::Wholly
             || !self.is_untouched(commits, fact, reader.latest)
-            || self.is_outranked(commits, fact, has_won_and_ended)
             || fact.may_be_freed
-                && (self.may_have_lost(commits, fact)
-                    || self.is_outranked(commits, fact, |_| true));
+                && (self.may_have_lost(commits, fact) || self.is_outranked(commits, fact));
         if is_open { Verdict::Open } else { Verdict::Stays }
     }
 }

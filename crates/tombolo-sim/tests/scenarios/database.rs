@@ -155,6 +155,26 @@ fn a_new_expiry_of_a_watched_key_aborts_a_transaction_that_is_running() {
 const SPLIT: &str = "cut 0 1 \n unlink 0 1 \n down 0 1 \n down 1 0";
 
 #[test]
+fn a_write_after_an_expiry_outlasts_an_older_one_from_a_side_that_has_altered_the_table() {
+    for (older, newer, read) in [
+        ("HSET k0 a 1", "HSET k0 a 2", "HGET k0 a = 2"),
+        ("SADD k0 a", "SADD k0 a", "SCARD k0 = 1"),
+        ("ZADD k0 1 a", "ZADD k0 2 a", "ZCARD k0 = 1"),
+        ("SET k0 1", "SET k0 2", "GET k0 = 2"),
+    ] {
+        let story = format!(
+            "{SPLIT} \n alter 1 consistency=ordered \n wait 200
+             send 0 {older} ; PEXPIREAT k0 +50 \n wait 10
+             send 1 {older} \n wait 60
+             send 0 {newer}
+             heal 0 1 \n link 0 1 \n rest \n read 0 {read}
+             wait 400 \n read 0 {read} \n read 1 {read}"
+        );
+        in_a_database("eventual", &story);
+    }
+}
+
+#[test]
 fn a_renewed_string_hides_the_collection_that_followed_its_expiry_on_the_other_side() {
     let story = format!(
         "send 0 SET k0 old PXAT +50 \n rest \n {SPLIT}

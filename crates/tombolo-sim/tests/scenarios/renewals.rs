@@ -64,6 +64,21 @@ fn an_alteration_lifts_no_renewal_above_a_write() {
     }
 }
 
+#[test]
+fn a_delete_overtakes_the_renewal_of_the_newer_sibling_whatever_their_epochs() {
+    let split = "cut 0 1 \n unlink 0 1";
+    let story = format!(
+        "declare policy=newest \n start all \n wait 60 \n link all \n wait 60
+         crash 2                # so that the siblings stay
+         {split} \n alter 1 policy=newest evict=allkeys-lru \n wait 20
+         put 1 a older \n wait 20 \n put 0 a newer
+         heal 0 1 \n link 0 1 \n wait 100 \n expect 1 a newer
+         {split} \n del 0 a \n renew 1 a 90000
+         heal 0 1 \n link 0 1 \n wait 100 \n expect 0 a - \n expect 1 a -"
+    );
+    scenario(3, &story);
+}
+
 /// The renewals are siblings, by the policy of their epoch.
 #[test]
 fn the_outcome_of_two_renewals_in_an_altered_table_undoes_no_write() {

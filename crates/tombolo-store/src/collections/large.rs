@@ -250,13 +250,13 @@ impl Large {
     ) -> Option<EntryRef<'e>> {
         part.role.of()?;
         let values = events.iter().filter(|it| it.value.is_some() && !self.is_cleared(part, it));
-        let newest = values.clone().max_by_key(|event| event.rank())?;
+        let newest = values.clone().max_by_key(|event| event.recency())?;
         if !part.role.is_sum() || events.len() == 1 || values.clone().count() == 1 {
             return Some(*newest);
         }
         // The increments that a reset has not seen keep their own time and expiry.
         let counting = values.clone().filter(|sum| is_member(part.role, sum.value));
-        let newest = counting.max_by_key(|event| event.rank()).unwrap_or(newest);
+        let newest = counting.max_by_key(|event| event.recency()).unwrap_or(newest);
         *joined = values.filter_map(|event| Sum::parse(event.value?)).reduce(Sum::join)?.to_bytes();
         Some(EntryRef { value: Some(joined), ..*newest })
     }

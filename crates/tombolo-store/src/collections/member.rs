@@ -70,7 +70,7 @@ pub(super) struct Summed<'s, 'a>(&'s [Part<'a>]);
 impl<'s, 'a> Summed<'s, 'a> {
     /// The record that was written last.
     fn newest(self) -> &'s Part<'a> {
-        self.0.iter().max_by_key(|part| part.entry().rank()).expect("a member has a record")
+        self.0.iter().max_by_key(|part| part.entry().recency()).expect("a member has a record")
     }
 
     /// The records without the remains of an earlier field: those that had expired when the newest

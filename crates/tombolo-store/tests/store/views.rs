@@ -102,7 +102,7 @@ fn a_view_is_not_called_for_one_entry_or_equal_values() {
 }
 
 #[test]
-fn a_view_is_called_with_the_visible_siblings_in_ascending_rank() {
+fn a_view_is_called_with_the_visible_siblings_and_the_newest_last() {
     let (mut store, reader) = Records::open(Order::Hashed, 0);
     let view = Always::new(Shown::Sibling(1));
     reader.set_view(view.clone());

@@ -1,7 +1,9 @@
 //! The commit of `tombolo-data` on this store, with a clock that the test sets.
 
 use proptest::prelude::*;
-use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_core::{
+    Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Resolved, Table,
+};
 use tombolo_data::time::moment;
 use tombolo_data::{
     Call, Draft, Keyspace, NewId, Order, Outbox, Pressure, Rules, StreamId, Transaction,
@@ -262,9 +264,8 @@ impl Outbox for Peer {
     fn send(&mut self, _: u64, _: bool) {}
 }
 
-#[test]
-fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collections() {
-    const MEMBERS: usize = 1_000;
+/// Returns a database, and a peer that takes its ops.
+fn with_peer() -> (Database, Peer) {
     let declaration = Declaration::database(Consistency::Eventual);
     let mut peer = Peer(Database::new(&declaration));
     peer.0.table.attach(Incarnation(2));
@@ -274,6 +275,36 @@ fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collection
     own.table =
         Table::new(Incarnation(2), store, Limits::default(), &declaration, Epochs::default());
     own.reader = reader;
+    (own, peer)
+}
+
+#[test]
+fn siblings_that_the_last_release_orders_otherwise_are_resolved_after_the_upgrade() {
+    let (mut own, mut peer) = with_peer();
+    let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
+    let before = Declaration::database(Consistency::Eventual);
+    let epochs = Epochs::default().after(&before).unwrap();
+    peer.0.table.adopt(&Declaration { max_memory: Some(1 << 30), ..before }, epochs);
+    peer.0.write(START, add).unwrap();
+    let mut writer = Writer { outbox: &mut peer, ..own.at(DEADLINE) };
+    let mut transaction = writer.begin();
+    add(&mut transaction).unwrap();
+    writer.commit(transaction.finish(), Order::Table).unwrap();
+
+    let conflict = peer.0.table.resolvable(DEADLINE, 9).pop().unwrap();
+    let newest = conflict.siblings.last().unwrap();
+    assert_eq!(newest.stamp.millis(), DEADLINE);
+    for (level, conflicts) in [(15, 1), (16, 0)] {
+        peer.0.keyspace.set_level(level, false);
+        peer.0.at(DEADLINE).resolve(&conflict, Resolved::Keep(newest));
+        assert_eq!(peer.0.table.sibling_keys(), conflicts);
+    }
+}
+
+#[test]
+fn a_node_that_never_gets_to_its_upkeep_does_not_fill_up_with_deleted_collections() {
+    const MEMBERS: usize = 1_000;
+    let (mut own, mut peer) = with_peer();
     for round in 0..20 {
         let mut writer = Writer { outbox: &mut peer, ..own.at(START) };
         let mut transaction = writer.begin();

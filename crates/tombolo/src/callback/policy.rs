@@ -138,7 +138,7 @@ impl Judge {
         };
         match found {
             Ok(found) => {
-                // The siblings are in the order of rule 7, the newest last. So all nodes break a
+                // The siblings are in the order of rule 8, the newest last. So all nodes break a
                 // tie between equal versions in the same way.
                 let best = (0..found.len()).max_by_key(|at| (&found[*at], *at));
                 Verdict::Keep(best.unwrap_or_default())

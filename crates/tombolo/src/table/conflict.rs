@@ -330,7 +330,7 @@ impl RawTable {
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
         };
-        let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().rank());
+        let newest = conflict.lost.iter().max_by_key(|entry| entry.as_ref().recency());
         let value = newest.and_then(|entry| entry.value.as_deref());
         self.rewrite(key, value, newest, (Order::Table, is_unchanged), ack, timeout).await
     }

@@ -534,11 +534,18 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "",
     },
     Mutant {
-        name: "data: a transaction ranks its own writes in the first epoch",
+        name: "store: a member shows its sibling of the latest epoch",
+        seeds: 0,
+        file: "collections/large.rs",
+        right: "values.clone().max_by_key(|event| event.recency())?",
+        wrong: "values.clone().max_by_key(|event| event.rank())?",
+    },
+    Mutant {
+        name: "data: an outcome may contradict that of the last release",
         seeds: 0,
         file: "commit.rs",
-        right: "self.table.epoch()",
-        wrong: "0",
+        right: "is_disputed && !self.keyspace.has_level_16",
+        wrong: "is_disputed && false",
     },
     Mutant {
         name: "data: a hidden sum takes its reset along",
