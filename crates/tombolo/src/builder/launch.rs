@@ -21,6 +21,7 @@ use crate::strict;
 use std::io;
 use std::mem::take;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -59,7 +60,7 @@ impl NodeBuilder {
             let (handle, stop) = Runtime::start("tombolo-tide").map_err(StartError::Thread)?;
             (handle, Some(stop))
         };
-        let node = self.launch(&runtime, thread).await?;
+        let node = self.boxed_launch(&runtime, thread).await?;
         let started = async {
             // Until the known addresses were tried, the node may learn that its name is taken, and
             // stop.
@@ -78,6 +79,16 @@ impl NodeBuilder {
             }
         }
         Ok(node)
+    }
+
+    /// An `async fn` is compiled in the crate that awaits it. Without the box, every build of a
+    /// program would compile the node's tasks and all of Raft again.
+    fn boxed_launch(
+        self,
+        runtime: &Runtime,
+        thread: Option<oneshot::Sender<()>>,
+    ) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send + '_>> {
+        Box::pin(self.launch(runtime, thread))
     }
 
     /// Creates the node and starts its tasks.
