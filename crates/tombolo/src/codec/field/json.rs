@@ -4,58 +4,43 @@
 //! end, and the next step continues with a slice of it. Deep nesting uses no stack.
 
 use super::{Number, Scalar, Step};
-use serde::Deserializer;
-use serde::de::{MapAccess, SeqAccess, Visitor};
-use serde_json::value::RawValue;
-use std::fmt;
+use serde::de::IgnoredAny;
+use std::iter;
 
 /// Returns the field at the end of `steps` in the JSON text `value`.
 pub(super) fn find(value: &[u8], steps: &[Step]) -> Option<Scalar> {
     // serde_json does not check the text that it skips for UTF-8.
-    let mut text = std::str::from_utf8(value).ok()?;
-    for step in steps {
-        text = child(text, step)?.get();
-    }
-    scalar(text)
+    let text = std::str::from_utf8(value).ok()?;
+    serde_json::from_str::<IgnoredAny>(text).ok()?;
+    scalar(steps.iter().try_fold(text.trim_ascii_start(), child)?)
 }
 
-/// Returns the entry or element of `text` that `step` leads to.
-fn child<'a>(text: &'a str, step: &Step) -> Option<&'a RawValue> {
-    let mut json = serde_json::Deserializer::from_str(text);
-    let found = json.deserialize_any(step).ok()?;
-    // Trailing text makes the value invalid JSON, which has no fields.
-    json.end().ok().and(found)
+/// Returns the entry or element of the valid JSON `text` that `step` leads to.
+fn child<'a>(text: &'a str, step: &Step) -> Option<&'a str> {
+    if let Some(array) = text.strip_prefix('[') {
+        return items(array).nth(step.integer?.try_into().ok()?);
+    }
+    let mut items = items(text.strip_prefix('{')?);
+    let entries = iter::from_fn(|| Some((items.next()?, items.next()?)));
+    entries.filter(|(key, _)| is_named(key, &step.name)).last().map(|(_, value)| value)
 }
 
-/// Finds the child that the step names. It reads on after a match: the last entry of a name wins,
-/// and the rest must be valid JSON.
-impl<'de> Visitor<'de> for &Step {
-    type Value = Option<&'de RawValue>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object or an array")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut found = None;
-        while let Some((key, value)) = map.next_entry::<&RawValue, &RawValue>()? {
-            if is_named(key.get(), &self.name) {
-                found = Some(value);
-            }
+/// Splits the valid JSON after an opening bracket into its keys and values.
+///
+/// The `RawValue` of serde_json would do that too. But some of its versions refuse a key that
+/// others accept, and nodes would then disagree.
+fn items(mut rest: &str) -> impl Iterator<Item = &str> {
+    iter::from_fn(move || {
+        let text = rest.trim_start_matches([',', ':', ' ', '\t', '\n', '\r']);
+        if text.starts_with([']', '}']) {
+            return None;
         }
-        Ok(found)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let mut found = None;
-        for index in 0.. {
-            let Some(element) = elements.next_element::<&RawValue>()? else { break };
-            if self.integer == Some(index) {
-                found = Some(element);
-            }
-        }
-        Ok(found)
-    }
+        let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        let (item, after) = text.split_at(values.byte_offset());
+        rest = after;
+        Some(item)
+    })
 }
 
 /// Returns true if `key`, a string with its quotes and escapes, means `name`.

@@ -166,6 +166,17 @@ mod json {
     }
 
     #[test]
+    fn the_private_keys_of_serde_json_are_keys_like_others() {
+        for key in ["$serde_json::private::RawValue", "$serde_json::private::Number"] {
+            let inner = format!(r#"{{"{key}":"7","v":1}}"#);
+            assert_eq!(find("/v", &inner), integer(1));
+            assert_eq!(find("/a/v", format!(r#"{{"a":{inner}}}"#)), integer(1));
+            assert_eq!(find("/a", format!(r#"{{"a":{inner},"a":2}}"#)), integer(2));
+            assert_eq!(find("/1", format!("[{inner},3]")), integer(3));
+        }
+    }
+
+    #[test]
     fn deep_nesting_is_passed_over() {
         let depth = 1_000_000;
         let open = "[".repeat(depth);
