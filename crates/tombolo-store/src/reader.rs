@@ -212,11 +212,11 @@ impl Reader {
         cursor: u64,
         parts: Parts,
         now: Millis,
-        see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> u64 {
         // The lowest bit of a cursor says that the scan is past the collections.
         let from = Cursor::at((cursor >> 1) | ((cursor & 1) * walk::RECORDS));
-        let next = self.scan_from(&from, parts, false, now, see);
+        let next = self.scan_from(&from, parts, false, now, &mut see);
         next.map_or(0, |next| next.place << 1 | u64::from(next.place >= walk::RECORDS))
     }
 
@@ -226,18 +226,19 @@ impl Reader {
         &self,
         from: &Cursor,
         now: Millis,
-        see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> Option<Cursor> {
-        self.scan_from(from, Parts::All, true, now, see)
+        self.scan_from(from, Parts::All, true, now, &mut see)
     }
 
+    /// Not generic, because each caller would get its own copy of both walks and their sorts.
     fn scan_from(
         &self,
         from: &Cursor,
         parts: Parts,
         stops_within: bool,
         now: Millis,
-        mut see: impl FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
+        see: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     ) -> Option<Cursor> {
         let look = self.records.lens.look(|| now);
         let mut enough = false;

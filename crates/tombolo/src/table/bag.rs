@@ -172,6 +172,6 @@ impl RawTable {
         let range = Range { from: Bound::Included(&prefix), to, back: false };
         // All objects of a key lie in one fragment.
         let part = std::slice::from_ref(self.part(&prefix));
-        in_order(part, range, |composite, record| see(composite, record.value));
+        in_order(part, range, &mut |composite, record| see(composite, record.value));
     }
 }

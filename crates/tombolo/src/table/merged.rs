@@ -40,7 +40,7 @@ impl Range<'_> {
 pub(crate) fn in_order(
     parts: &[Arc<SharedTable>],
     range: Range<'_>,
-    mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+    see: &mut dyn FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
 ) {
     // A table without fragments needs neither copies nor a comparison.
     if let [only] = parts {

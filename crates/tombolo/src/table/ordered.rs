@@ -130,8 +130,8 @@ impl RawTable {
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
         back: bool,
-        see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
+        mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) {
-        in_order(self.parts(), Range { from, to, back }, see);
+        in_order(self.parts(), Range { from, to, back }, &mut see);
     }
 }
