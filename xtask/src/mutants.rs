@@ -116,10 +116,7 @@ fn prepare(root: &Path, copy: &Path) -> Result<()> {
     let manifest = kept.collect::<Vec<_>>().join("\n") + "\n";
     let manifest = manifest.replace(members, "members = [\"crates/*\"]");
     write_if_changed(&copy.join("Cargo.toml"), manifest.as_bytes())?;
-    // Copied only once, because cargo then adapts it to the smaller workspace.
-    if !copy.join("Cargo.lock").exists() {
-        fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
-    }
+    fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     let planted = plant(root, mutants().map(change))?;
     let copy_tree = |folder: &Path| copy_tree(root, copy, folder, &planted);
     for name in CRATES {
