@@ -57,6 +57,7 @@ LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "
                     "taskiq (streams)", "FastStream (streams)", "Symfony Messenger"]
 STREAMS = ["RQ", "taskiq (streams)", "FastStream (streams)", "socket.io (streams)", "BullMQ",
            "Symfony Messenger"]
+DROPS_UNCERTAIN = "unchanged, it can drop a message when the leader dies"
 # Words of the remarks on programs that work, but not through a split.
 WEAKNESSES = ["fails in the majority", "fails in the minority", "does not follow"]
 # Seconds for which a program's node is cut off: long enough for it to refuse a request.
@@ -254,7 +255,7 @@ def try_with_streams(nodes, server, command, name):
     found, _ = run(command, nodes.follower(), NODES, name, lambda: nodes.kill(leader))
     if "PAUSE" in found:
         nodes.mend()
-    return expected, found, ""
+    return expected, found, DROPS_UNCERTAIN if name == "socket.io (streams)" else ""
 
 
 def check_job_ids_in_split(nodes):

@@ -341,7 +341,18 @@ programs["socket.io (streams)"] = async () => {
   };
   await show("emit", () => talk("one", "two"));
   await pause();
-  await show("emit", () => talk("three", "four"));
+  // Only the first message can be on its way to the dead leader, which cannot have stored it.
+  const { adapter } = servers[0].sockets;
+  const refusal = await new Promise((resolve) => {
+    adapter.doPublish = (message) => {
+      delete adapter.doPublish;
+      const published = adapter.doPublish(message);
+      published.then(() => resolve(""), (error) => resolve(error.message));
+      return published;
+    };
+    servers[0].to("room").emit("news", "three");
+  });
+  await show("emit", () => (refusal.startsWith("UNCERTAIN") ? talk("three", "four") : talk("four")));
   // The browser gets the message that it has missed from the stream.
   client.io.engine.close();
   await show("emit", () => talk("five"));
