@@ -252,7 +252,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "the offer of a master outlasts its link",
-        first: 366,
+        first: 487,
         file: "tombolo/src/topics/mod.rs",
         right: "self.count(&self.peers_that(Peer::is_linked), false, prefix)",
         wrong: "self.count(&self.peers_that(|_| true), false, prefix)",
@@ -273,7 +273,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new link begins no new reign",
-        first: 567,
+        first: 868,
         file: "tombolo-raft/src/manager/publishing.rs",
         right: "Some([metrics.current_term ^ metrics.id, self.linked.1])",
         wrong: "Some([metrics.current_term ^ metrics.id, 0])",
@@ -371,7 +371,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a link from before the catalog gets no names of strict tables",
-        first: 137,
+        first: 638,
         file: "tombolo/src/strict/applying.rs",
         right: "self.greet(link)",
         wrong: "()",
