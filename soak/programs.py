@@ -57,7 +57,8 @@ LOCKS_AND_QUEUES = ["python-redis-lock", "pottery", "Celery (broker)", "Huey", "
                     "taskiq (streams)", "FastStream (streams)", "Symfony Messenger"]
 STREAMS = ["RQ", "taskiq (streams)", "FastStream (streams)", "socket.io (streams)", "BullMQ",
            "Symfony Messenger"]
-DROPS_UNCERTAIN = "unchanged, it can drop a message when the leader dies"
+# Programs whose probes make up for a loss that comes only now and then, with that loss.
+PARTLY = {"socket.io (streams)": "can drop a message when the leader dies"}
 # Words of the remarks on programs that work, but not through a split.
 WEAKNESSES = ["fails in the majority", "fails in the minority", "does not follow"]
 # Seconds for which a program's node is cut off: long enough for it to refuse a request.
@@ -255,7 +256,7 @@ def try_with_streams(nodes, server, command, name):
     found, _ = run(command, nodes.follower(), NODES, name, lambda: nodes.kill(leader))
     if "PAUSE" in found:
         nodes.mend()
-    return expected, found, DROPS_UNCERTAIN if name == "socket.io (streams)" else ""
+    return expected, found, ""
 
 
 def check_job_ids_in_split(nodes):
@@ -378,6 +379,8 @@ def try_all(nodes, server, wanted, splits):
         attempt = try_with_streams if name in STREAMS else attempt
         expected, found, times = attempt(nodes, server, command, name)
         result, remark = judge(expected, found)
+        if result == "works" and name in PARTLY:
+            result, remark = "partly", PARTLY[name]
         remark = "; ".join(filter(None, [remark, times if result == "works" else "",
                                          splits.get(name)]))
         row = [language, name, version, result, remark]
@@ -400,11 +403,13 @@ def check(rows):
     worse = []
     for language, name, _, result, remark in rows:
         known = next((line for line in page if line.startswith(f"| {language} | {name} |")), "")
-        if result != "works" or any(it in remark and it not in known for it in WEAKNESSES):
+        has_passed = result == "works" or remark == PARTLY.get(name)
+        if not has_passed or any(it in remark and it not in known for it in WEAKNESSES):
             worse.append(name)
     if worse:
         raise SystemExit(f"worse than docs/programs.md says: {', '.join(worse)}")
-    print(f"{len(rows)} programs work")
+    working = sum(result == "works" for *_, result, _ in rows)
+    print(f"{working} programs work, and {len(rows) - working} partly")
 
 
 def main():

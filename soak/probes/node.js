@@ -352,7 +352,8 @@ programs["socket.io (streams)"] = async () => {
     };
     servers[0].to("room").emit("news", "three");
   });
-  await show("emit", () => (refusal.startsWith("UNCERTAIN") ? talk("three", "four") : talk("four")));
+  const isUnanswered = /^UNCERTAIN .* was asked and has not answered/.test(refusal);
+  await show("emit", () => (isUnanswered ? talk("three", "four") : talk("four")));
   // The browser gets the message that it has missed from the stream.
   client.io.engine.close();
   await show("emit", () => talk("five"));
