@@ -91,6 +91,7 @@ impl Waiting {
             return None;
         }
         // Without an absent member the wait is short, so the rate of writes bounds the memory.
+        // Only writes behind a lost one wait for ever, and their process writes no more.
         if knowledge.absence.is_none() {
             return Some(0);
         }
@@ -167,14 +168,17 @@ impl Visit<'_, '_, '_> {
         let parts = found.remains().map(|part| part.key().to_bytes()).chain(leaving);
         let bytes = if may_fit { self.waiting.room_for(parts, knowledge) } else { None };
         let before = self.transaction.written();
-        let is_clear = self.free_remains(bytes.is_some())?;
+        let is_clear = self.free_remains(0, bytes.is_some())?;
+        let are_many = || found.remains().nth(knowledge.limits.step).is_some();
+        // The first remains may wait for hours, and must not hold up those behind them.
+        if self.transaction.written() == before && are_many() {
+            let rank = self.transaction.random() as usize;
+            self.free_remains(rank, bytes.is_some())?;
+        }
         // The lifetime hides the remains, so it goes in a later transaction.
         if self.transaction.written() > before {
             // A step for short memory allows no waiting. That says nothing about the key's size.
-            if bytes.is_none()
-                && !knowledge.is_short
-                && found.remains().nth(knowledge.limits.step).is_some()
-            {
+            if bytes.is_none() && !knowledge.is_short && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
             return Ok(Next::AtOnce);
@@ -204,8 +208,8 @@ impl Visit<'_, '_, '_> {
         Ok(Next::WhenFound)
     }
 
-    /// Frees the first remains, except those that wait. Returns true if there were none.
-    fn free_remains(&mut self, fits: bool) -> Result<bool, TransactionError> {
+    /// Frees some remains from `rank` on, except those that wait. Returns true if there were none.
+    fn free_remains(&mut self, rank: usize, fits: bool) -> Result<bool, TransactionError> {
         let Visit { found, knowledge, .. } = *self;
         let now = self.transaction.start.now;
         let lifetime = found.lifetime().unwrap_or_default();
@@ -215,7 +219,7 @@ impl Visit<'_, '_, '_> {
         let has_expired = lifetime.deadline <= now || lifetime.has_ended();
         let is_known = has_expired && self.is_known();
         let mut is_clear = true;
-        for remain in found.remains().take(knowledge.limits.step) {
+        for remain in found.remains_from(rank).take(knowledge.limits.step) {
             let part = remain.key();
             is_clear = false;
             let name = part.to_bytes();

@@ -253,7 +253,13 @@ pub trait Collection: Send + Sync {
     fn entries(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
 
     /// The records that readers do not see any more.
-    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
+    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+        self.remains_from(0)
+    }
+
+    /// The remains from the member at `rank` on. The rank is taken modulo the number of members
+    /// among the remains, and is found in logarithmic time.
+    fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_>;
 
     /// The writers of the stored records. `None` for a small collection, which keeps no tally.
     fn tally(&self) -> Option<&Tally>;

@@ -23,6 +23,9 @@ const SEARCHED: usize = 4_096;
 /// Number of changes of keys in a round after which the next round begins at once.
 const BUSY: usize = SEARCHED / 2;
 
+/// Maximum number of spared keys behind which a write that needs room finds expired ones.
+const PASSED_OVER: usize = 256;
+
 /// Maximum number of keys that are noted for the next round. The search finds further ones.
 const MOST_NOTED: usize = 100_000;
 
@@ -284,9 +287,11 @@ impl Cleaner {
     ) -> bool {
         let most = limits.step;
         let is_spared = &|key: &[u8]| is_spared(key) || self.racing.has(key);
-        if !self.has_work() {
-            let expired = records.due(None, due, most).into_iter().map(|(_, key)| key);
-            self.keys.extend(expired.filter(|key| !is_spared(key)));
+        for searched in [most, most + PASSED_OVER] {
+            if !self.has_work() {
+                let expired = records.due(None, due, searched).into_iter().map(|(_, key)| key);
+                self.keys.extend(expired.filter(|key| !is_spared(key)).take(most));
+            }
         }
         if !self.has_work() {
             let waiting = self.waiting.keys().filter(|key| !is_spared(key));

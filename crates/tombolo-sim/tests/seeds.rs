@@ -214,6 +214,12 @@ fn an_eviction_frees_as_much_as_its_clear_marker_takes() {
     passes(114_502_157_384_904);
 }
 
+/// An expired stream has a consumer whose write follows one that was lost with its process.
+#[test]
+fn a_leftover_that_never_becomes_stable_holds_up_no_others() {
+    passes(62_916_036_948_114);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

@@ -5,7 +5,7 @@ use crate::store::SimStore;
 use crate::violation::Checked;
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, Store, Sweep};
+use tombolo_core::{Consistency, Dot, Store, Sweep};
 use tombolo_data::time::millis_at;
 use tombolo_data::{Aspect, CollectionType, Subject};
 
@@ -83,6 +83,28 @@ impl World {
         waits
     }
 
+    /// Returns the members and sums of `process` that wait although every node is up: they have a
+    /// value, and a write that follows one that was lost with its process.
+    fn stranded(&self, process: usize) -> Vec<Vec<u8>> {
+        let mut records = Vec::new();
+        self.procs[process].look(self.database(), |t| {
+            t.store().each(&mut |record, entry| {
+                let Dot { origin, seq } = entry.dot;
+                let is_lost = || !self.procs[self.by_incarnation[&origin]].alive;
+                records.extend((t.seen_of(origin) < seq && is_lost()).then(|| record.to_vec()));
+            });
+            records.retain(|record| {
+                let mut has_value = false;
+                t.store().entries(record, &mut |entry| has_value |= entry.value.is_some());
+                let aspect = Subject::of(record).aspect;
+                has_value
+                    && matches!(aspect, Aspect::Member(..) | Aspect::Increments(..))
+                    && self.alive().len() == self.config.nodes
+            });
+        });
+        records
+    }
+
     /// Checks that every record is a part of what readers see. While writes cannot become stable,
     /// the others must fit the memory for leftovers.
     pub(crate) fn check_leftovers(&self) -> Checked {
@@ -100,6 +122,7 @@ impl World {
         let is_alone = self.alive().len() == 1 && !is_due;
         let may_sweep = self.procs[process].node.may_sweep(self.steady());
         let me = self.procs[process].incarnation;
+        let stranded = self.stranded(process);
         let mut left = Vec::new();
         let mut elements: BTreeMap<String, usize> = BTreeMap::new();
         self.procs[process].look(self.database(), |t| {
@@ -108,7 +131,13 @@ impl World {
                 let key = String::from_utf8_lossy(subject.key).into_owned();
                 let item = shown.keys.get(&key);
                 let lives_on = subject.aspect == Aspect::Lifetime && item.is_some();
-                let may_stay = !is_due && (lives_on || self.clients.history.may_hide(&key));
+                // A stranded record keeps its lifetime, but no other record of its key.
+                let is_stranded = stranded.iter().any(|it| match subject.aspect {
+                    Aspect::Lifetime => Subject::of(it).key == subject.key,
+                    _ => it == record,
+                });
+                let may_stay =
+                    !is_due && (lives_on || is_stranded || self.clients.history.may_hide(&key));
                 // The rest of its members may have been lost with their process (rule 15).
                 let awaits_members = subject.aspect == Aspect::Cleared
                     && !t.origins().covers_all(&t.store().reach_of(record));

@@ -32,6 +32,48 @@ fn expired_and_deleted_keys_are_freed_and_do_not_return() {
 }
 
 #[test]
+fn expired_members_that_wait_hold_up_no_others() {
+    for (new, old) in [("a", "b c"), ("b", "a c"), ("c", "a b")] {
+        across_a_split(
+            0,
+            &format!("send 0 SADD k0 {old} ; PEXPIREAT k0 +300"),
+            &format!(
+                "send 0 SADD k0 {new} \n send 1 PERSIST k0 \n wait 800
+                 records 0 2            # the lifetime, and the member that node 1 lacks"
+            ),
+            "read 0 SCARD k0 = 3",
+        );
+    }
+}
+
+#[test]
+fn resets_that_wait_hold_up_no_others() {
+    for (theirs, mine) in [("a", "b"), ("b", "a")] {
+        across_a_split(
+            0,
+            &format!("send 0 HSET k0 c 1 \n wait 60 \n propose 1 HINCRBY k0 {theirs} 1"),
+            &format!(
+                "send 0 HDEL k0 {theirs} \n send 0 HINCRBY k0 {mine} 1 \n send 0 HDEL k0 {mine}
+                 wait 600
+                 records 0 2            # the field c, and the reset of the sum of node 1"
+            ),
+            "records 1 1",
+        );
+    }
+}
+
+#[test]
+fn a_write_to_an_expired_key_finds_room_in_the_next_one() {
+    scenario(
+        1,
+        "database consistency=ordered \n start all \n wait 120
+         send 0 SADD k0 a ; PEXPIREAT k0 +10 ; SADD k1 a ; PEXPIREAT k1 +11 \n pass 15
+         short 0 \n send 0 SADD k0 b
+         records 0 3            # only those of k0",
+    );
+}
+
+#[test]
 fn a_renewal_brings_back_what_the_other_side_has_freed() {
     across_a_split(
         0,
@@ -149,9 +191,9 @@ fn short_memory_frees_only_the_leftovers_that_a_write_needs() {
         "send 0 SADD k0 0 ; PEXPIREAT k0 +200",
         &format!(
             "send 0 SADD k0 {members}
-         wait 300 \n records 0 28 \n gave-up 0 -
+         wait 300 \n records 0 27 \n gave-up 0 -
          short 0 \n send 0 SADD k1 a \n wait 100
-         records 0 27 \n gave-up 0 leftovers"
+         records 0 26 \n gave-up 0 leftovers"
         ),
         "",
     );
@@ -173,7 +215,7 @@ fn a_sync_brings_no_expired_member_before_its_lifetime() {
     across_a_split(
         0,
         "send 0 SADD k0 a ; PEXPIREAT k0 +300",
-        "send 0 SADD k0 b \n wait 500 \n records 0 3 \n records 1 0",
+        "send 0 SADD k0 b \n wait 500 \n records 0 2 \n records 1 0",
         "read 1 EXISTS k0 = 0",
     );
 }

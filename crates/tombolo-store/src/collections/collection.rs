@@ -331,17 +331,24 @@ impl data::Collection for Collection {
         Box::new(self.shown().flat_map(|members| members.rows.parts(members.key)))
     }
 
-    fn remains(&self) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
+    fn remains_from(&self, rank: usize) -> Box<dyn Iterator<Item = Part<'_>> + '_> {
         let key = self.record.key();
         match &self.form {
             Form::Packed { is_over: false } => Box::new(iter::empty()),
             Form::Packed { is_over: true } => {
                 let hidden = Small::of(&self.record).members_of().map(|of| self.on((of, 0)));
-                Box::new(hidden.into_iter().flat_map(|members| members.rows.parts(key)))
+                Box::new(hidden.into_iter().flat_map(move |Members { rows, .. }| {
+                    rows.parts_from(key, rank % rows.len().max(1))
+                }))
             }
             Form::Unpacked(large) | Form::Large(large) => {
-                let shelves = large.in_state(State::Hidden).chain(large.in_state(State::Reset));
-                Box::new(shelves.flat_map(|shelf| shelf.rows().parts(key)))
+                let shelves = || large.in_state(State::Hidden).chain(large.in_state(State::Reset));
+                let mut rank = rank % shelves().map(|it| it.rows().len()).sum::<usize>().max(1);
+                Box::new(shelves().flat_map(move |shelf| {
+                    let skipped = rank.min(shelf.rows().len());
+                    rank -= skipped;
+                    shelf.rows().parts_from(key, skipped)
+                }))
             }
         }
     }

@@ -112,11 +112,16 @@ impl<'a> Rows<'a> {
 
     /// Returns the record and the event of each row, in the collection `key`.
     pub(super) fn parts(self, key: &'a [u8]) -> impl Iterator<Item = Part<'a>> {
+        self.parts_from(key, 0)
+    }
+
+    /// Does the same as [`Rows::parts`] from the member at `rank` on.
+    pub(super) fn parts_from(self, key: &'a [u8], rank: usize) -> impl Iterator<Item = Part<'a>> {
         let read = move |member: RowRef<'_, 'a>| {
             let further: Vec<_> = member.rows().skip(1).map(|row| row.part(key)).collect();
             iter::once(member.part(key)).chain(further)
         };
-        self.all(read).flatten()
+        self.range(rank..usize::MAX, read).flatten()
     }
 
     /// Returns the place before the first member at `spot` or after it.
