@@ -67,9 +67,10 @@ fn a_write_to_an_expired_key_finds_room_in_the_next_one() {
     scenario(
         1,
         "database consistency=ordered \n start all \n wait 120
-         send 0 SADD k0 a ; PEXPIREAT k0 +10 ; SADD k1 a ; PEXPIREAT k1 +11 \n pass 15
-         short 0 \n send 0 SADD k0 b
-         records 0 3            # only those of k0",
+         send 0 SADD k0 a ; PEXPIREAT k0 +10 ; SADD k1 a ; PEXPIREAT k1 +10
+         send 0 SADD k2 a ; PEXPIREAT k2 +10 ; SADD k3 a ; PEXPIREAT k3 +11 \n pass 15
+         short 0 \n exec 0 SADD k0 b ; SADD k1 a ; SADD k2 a
+         records 0 7            # none of k3",
     );
 }
 
