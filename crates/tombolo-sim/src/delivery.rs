@@ -37,7 +37,9 @@ impl World {
             to.used_before_frame = to.node.tables().memory().map_or(0, |memory| memory.used);
             let delivered = self.arrive(channel, &bytes);
             let checked = apart::after(self, channel.to, channel.from, &held);
-            if let Err(violation) = checked.and_then(|()| room::after(self, channel.to, memory)) {
+            let checked =
+                checked.and_then(|()| room::after(self, channel.to, channel.from, memory));
+            if let Err(violation) = checked {
                 self.found.get_or_insert(violation);
             }
             match delivered {

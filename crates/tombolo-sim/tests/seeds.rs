@@ -220,6 +220,12 @@ fn a_leftover_that_never_becomes_stable_holds_up_no_others() {
     passes(62_916_036_948_114);
 }
 
+/// A full node needs the room of a dead clear marker for a lifetime that arrives before it goes.
+#[test]
+fn a_sync_may_take_the_room_that_its_end_frees() {
+    passes(14_508_358_000_944);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

@@ -5,10 +5,13 @@
 //!
 //! The eviction after a chunk may add bytes, which are not the chunk's: the sum of another writer
 //! is replaced by a reset, which is larger.
+//!
+//! A chunk may also take the room of the clear markers that its sender has dropped, if their
+//! members may still arrive. Those go only at the end of the sync.
 
 use crate::violation::{Checked, Violation};
 use crate::world::World;
-use tombolo_core::{JoinState, Tables};
+use tombolo_core::{JoinState, Replacement, Store, Tables};
 
 /// Bytes by which the estimate of a chunk may be too low: its page may have to name further
 /// processes. That matters only beside the tiny limits of a simulation.
@@ -35,13 +38,14 @@ pub(crate) fn before(world: &World, process: usize) -> Option<Room> {
     all.then(|| Room { used, received: received(world, process), added_by_evictions })
 }
 
-pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Checked {
+pub(crate) fn after(world: &World, process: usize, sender: usize, before: Option<Room>) -> Checked {
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
     let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128) + MISJUDGED;
     let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
-    if now.used <= allowed + resets || received(world, process) <= before.received {
+    let markers = dropped_markers(world, process, sender);
+    if now.used <= allowed + resets + markers || received(world, process) <= before.received {
         return Ok(());
     }
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
@@ -50,6 +54,31 @@ pub(crate) fn after(world: &World, process: usize, before: Option<Room>) -> Chec
         slots: vec![world.procs[process].slot],
         text,
     })
+}
+
+/// Returns the room of the clear markers that await members on `process`, and that `sender` has
+/// dropped.
+fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
+    let sender = &world.procs[sender];
+    let mut growth = 0_i64;
+    for id in world.procs[process].node.tables().ids() {
+        let is_dropped = |dot| {
+            sender.look(id, |t| t.seen().covers(dot) && !t.origins().is_live(dot)) == Some(true)
+        };
+        world.procs[process].look(id, |t| {
+            let mut removals = Vec::new();
+            for key in t.store().clear_markers() {
+                let mut gone = Vec::new();
+                t.store().entries(key, &mut |entry| gone.push(entry.dot));
+                let awaits_members = !t.origins().covers_all(&t.store().reach_of(key));
+                if awaits_members && gone.iter().copied().all(is_dropped) {
+                    removals.push(Replacement { key, gone, new: Vec::new() });
+                }
+            }
+            growth += t.store().growth(&removals, &mut |_, _| ());
+        });
+    }
+    growth.min(0).unsigned_abs()
 }
 
 /// Returns the number of entries that the open syncs of a process have brought.
