@@ -42,10 +42,10 @@ pub(crate) fn after(world: &World, process: usize, sender: usize, before: Option
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
-    let allowed = (now.limit + now.limit / 10).max(before.used + now.limit / 128) + MISJUDGED;
+    let ceiling = now.limit + now.limit / 10 + dropped_markers(world, process, sender);
+    let allowed = ceiling.max(before.used + now.limit / 128) + MISJUDGED;
     let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
-    let markers = dropped_markers(world, process, sender);
-    if now.used <= allowed + resets + markers || received(world, process) <= before.received {
+    if now.used <= allowed + resets || received(world, process) <= before.received {
         return Ok(());
     }
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
@@ -57,7 +57,7 @@ pub(crate) fn after(world: &World, process: usize, sender: usize, before: Option
 }
 
 /// Returns the room of the clear markers that await members on `process`, and that `sender` has
-/// dropped.
+/// dropped, in the tables that it is sending.
 fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
     let sender = &world.procs[sender];
     let mut growth = 0_i64;
@@ -66,6 +66,9 @@ fn dropped_markers(world: &World, process: usize, sender: usize) -> u64 {
             sender.look(id, |t| t.seen().covers(dot) && !t.origins().is_live(dot)) == Some(true)
         };
         world.procs[process].look(id, |t| {
+            if !t.progress().any(|(peer, _)| peer == sender.incarnation) {
+                return;
+            }
             let mut removals = Vec::new();
             for key in t.store().clear_markers() {
                 let mut gone = Vec::new();
