@@ -70,7 +70,7 @@ pub fn run(args: &ServeArgs) -> Exit {
         Ok(risks) => risks == 0,
         Err(ApiError::NoNode(why)) => {
             print_line(format!("only the settings were checked, not the cluster: {why}"));
-            true
+            risk_of_the_start(&config).inspect(print_risk).is_none()
         }
         Err(ApiError::Refused(why)) => {
             print_line(format!("the node runs, and does not tell its risks: {why}"));
@@ -117,11 +117,26 @@ fn print_risks(api: &Api) -> Result<usize, ApiError> {
         count => format!("{count} risks"),
     };
     print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
-    for risk in &risks {
-        print_line(format!("risk: {}", risk.danger));
-        print_line(format!("      {}", risk.remedy));
-    }
+    risks.iter().for_each(print_risk);
     Ok(risks.len())
+}
+
+fn print_risk(risk: &Risk) {
+    print_line(format!("risk: {}", risk.danger));
+    print_line(format!("      {}", risk.remedy));
+}
+
+/// Returns the risk that a running node would name too late, because it hurts at the start.
+fn risk_of_the_start(config: &Config) -> Option<Risk> {
+    let lacks_expect =
+        !config.discovery.is_empty() && config.expect.is_none() && config.begin_after.is_some();
+    lacks_expect.then(|| Risk {
+        name: "no_expect".to_owned(),
+        danger: "Discovery is used without --expect. If this node finds no other at its start, it \
+                 begins a second cluster, whose writes can be lost when the clusters meet."
+            .to_owned(),
+        remedy: "Set --expect to the number of nodes.".to_owned(),
+    })
 }
 
 /// Reads the ACL file.

@@ -116,6 +116,17 @@ fn the_risks_of_a_running_node_are_printed_with_their_remedies() {
 }
 
 #[test]
+fn discovery_without_expect_is_named_before_the_first_start() {
+    let check = ["check", "--http", "127.0.0.1:1", "--discovery", "file:peers"];
+    let (code, text) = run(tombolo().args(check));
+    assert!(code == 1 && text.contains("risk: Discovery is used without --expect"), "{text}");
+    for safe in [["--expect", "3"], ["--begin-after", "never"]] {
+        let (code, text) = run(tombolo().args(check).args(safe));
+        assert!(code == 0 && !text.contains("risk:"), "{text}");
+    }
+}
+
+#[test]
 fn a_node_that_refuses_the_check_does_not_pass_it() {
     let folder = tempfile::tempdir().unwrap();
     let users = folder.path().join("users.acl");
