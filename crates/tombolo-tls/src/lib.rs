@@ -22,7 +22,7 @@ pub use files::{Certificate, End, statuses, warning};
 pub use mutual::{MutualTls, describe};
 pub use records::{Opener, Sealer, split};
 pub use server::Tls;
-pub use trust::{Secured, Trust};
+pub use trust::{Secured, Trust, is_plain_answer};
 
 /// First byte that a TLS client sends. No message of a Redis client, an HTTP client or a node
 /// without TLS begins with it.

@@ -1,6 +1,7 @@
 //! TLS of a client that waits for a node's answers: the command line.
 #![allow(clippy::disallowed_types, reason = "the command line uses this, and no node")]
 
+use std::io;
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,6 +78,13 @@ impl Trust {
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
         Ok(StreamOwned::new(connection, stream))
     }
+}
+
+/// Returns true if a [`Secured`] connection has failed because the answer is not TLS at all.
+#[must_use]
+pub fn is_plain_answer(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
 fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {

@@ -79,8 +79,13 @@ impl Write for Socket {
     }
 }
 
-/// Reports a socket timeout as such, instead of Linux's `Resource temporarily unavailable`.
+/// Replaces two misleading messages: the `corrupt message` of `rustls` for a port without TLS, and
+/// Linux's `Resource temporarily unavailable` for a timeout.
 fn clear(error: io::Error) -> io::Error {
+    if tombolo_tls::is_plain_answer(&error) {
+        let advice = "this port has no TLS: connect without it, or give the server a certificate";
+        return io::Error::new(error.kind(), advice);
+    }
     let is_timeout = error.kind() == io::ErrorKind::WouldBlock;
     if is_timeout { io::ErrorKind::TimedOut.into() } else { error }
 }

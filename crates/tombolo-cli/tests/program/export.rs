@@ -73,6 +73,8 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
         assert_eq!(code, Some(0), "{said}");
         std::fs::remove_file(&path).unwrap();
     }
+    let (code, said) = export(&node, &path, &["--for", "redis-7"]);
+    assert!(code == Some(2) && said.contains("a version has two numbers"), "{said}");
 }
 
 #[test]

@@ -96,6 +96,10 @@ fn commands_reach_a_node_over_tls_and_check_its_certificate() {
     assert!(code == Some(1) && !text.contains("no node answers"), "{text}");
     let (code, text) = run(&["status", "--http", &http], other.path());
     assert!(code == Some(2) && text.contains("certificate"), "{text}");
+    let plain = Node::start("n2", &[]);
+    plain.wait_until_ready();
+    let (code, text) = run(&["status", "--http", &plain.http()], folder.path());
+    assert!(code == Some(2) && text.contains("this port has no TLS"), "{text}");
 }
 
 #[test]

@@ -108,6 +108,7 @@ impl FromStr for Dialect {
             ("redis", Some(release @ (5.., _))) => Ok(Dialect::of_redis(release)),
             ("valkey", Some(release @ (7.., _))) => Ok(Dialect::of_valkey(release)),
             ("keydb", Some((5.., _))) => Ok(Dialect::of_redis((6, 2))),
+            (_, None) => Err("a version has two numbers, as in redis-7.0 or valkey-9.1"),
             _ => Err("name Redis 5 or later, Valkey or KeyDB, as in redis-7.0 or valkey-9.1"),
         }
     }
