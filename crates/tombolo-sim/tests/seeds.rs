@@ -226,6 +226,12 @@ fn a_sync_may_take_the_room_that_its_end_frees() {
     passes(14_508_358_000_944);
 }
 
+/// One claim of a pipeline ends the delivery of a missing entry, and the next keeps another site's.
+#[test]
+fn each_claim_decides_whether_a_missing_entry_may_arrive() {
+    passes(1_316_525_678_642);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

@@ -95,9 +95,12 @@ impl World {
             let history = &self.clients.stream_history;
             is_one_redis || !is_uncertain && history.is_serial(key, &witness.knows, witness.latest)
         };
-        let run = |has_holes: bool, in_claims: bool, in_groups: bool| {
+        let is_claim = |command: &&Command| command[0].ends_with("CLAIM") && self.was_zonal();
+        let run = |has_holes: bool, mut free_claims: u64, in_groups: bool| {
             let mut model = before.shown.clone();
             for (command, found) in work.commands.iter().zip(&found) {
+                let in_claims = free_claims & 1 == 1;
+                free_claims >>= u8::from(is_claim(&command));
                 let in_deliveries = !work.commands.iter().flatten().all(|word| is_exact(word));
                 let is_tagged = work.proposed.is_some();
                 let in_ids = !self.config.calm || self.was_zonal();
@@ -114,7 +117,10 @@ impl World {
         };
         let attempt = |holes: bool| {
             let with = |in_groups: bool| {
-                run(holes, false, in_groups).or_else(|_| run(holes, self.was_zonal(), in_groups))
+                // A bit for each claim, because the reply of XCLAIM does not show its choice.
+                let choices = 1 << work.commands.iter().filter(is_claim).count();
+                let exact = run(holes, 0, in_groups);
+                (1..choices).fold(exact, |ran, free| ran.or_else(|_| run(holes, free, in_groups)))
             };
             with(false).or_else(|_| with(self.was_zonal()))
         };
