@@ -226,6 +226,12 @@ fn a_sync_may_take_the_room_that_its_end_frees() {
     passes(14_508_358_000_944);
 }
 
+/// Without its dead lifetime a collection would be a page again, but not with its new member.
+#[test]
+fn a_survey_expects_no_room_from_the_lifetime_of_a_growing_collection() {
+    passes(1_316_525_668_172);
+}
+
 /// One claim of a pipeline ends the delivery of a missing entry, and the next keeps another site's.
 #[test]
 fn each_claim_decides_whether_a_missing_entry_may_arrive() {

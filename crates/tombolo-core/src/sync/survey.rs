@@ -120,6 +120,9 @@ pub(super) struct Survey {
     /// The events of the keys that the response has new entries for. They must stay until these
     /// arrive.
     spared: Dots,
+    /// The lifetimes that hide members of collections which gain new ones. A dead one counts as
+    /// freeing nothing: it may have to stay until the end, and the new members may need its tree.
+    uncounted: Dots,
     /// The dots that were live at the first chunk. All others stay too: another peer may have
     /// brought them after the chunk of their key.
     present: Option<Dots>,
@@ -179,6 +182,12 @@ impl Survey {
             replica.store().entries(&found.key, &mut |entry| {
                 self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
             });
+            let lifetime = replica.store().lifetime_of(&found.key);
+            let hiding = lifetime.filter(|key| replica.store().hides_members(key, replica.time()));
+            let Some(lifetime) = hiding else { continue };
+            replica.store().entries(&lifetime, &mut |entry| {
+                self.uncounted.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+            });
         }
     }
 
@@ -217,7 +226,8 @@ impl Survey {
                 let Dead { key, dot, .. }: &Dead = dead;
                 Replacement { key, gone: vec![*dot], new: Vec::new() }
             };
-            let removals: Vec<_> = found.map(removal).collect();
+            let counted = found.filter(|dead| !dead.dot.is_in(&self.uncounted));
+            let removals: Vec<_> = counted.map(removal).collect();
             let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
             self.bytes += content.replica().store().growth(&removals, saved);
             return true;

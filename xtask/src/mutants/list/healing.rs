@@ -193,6 +193,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
+        name: "19: the dead lifetime of a growing collection counts as room",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "!dead.dot.is_in(&self.uncounted)",
+        wrong: "true",
+    },
+    Mutant {
         name: "19: a hold outlasts the shortage",
         seeds: 0,
         file: "node/hold/shortage.rs",

@@ -82,7 +82,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "the directory is not flushed after the log's head is renamed",
-        first: 166,
+        first: 188,
         file: "tombolo-raft/src/log/files.rs",
         right: "self.dir.sync()",
         wrong: "Ok::<(), io::Error>(())",
@@ -188,7 +188,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a new leader executes a request that is in doubt",
-        first: 120,
+        first: 135,
         file: "tombolo/src/engine/leases.rs",
         right: "Job { id: request.id, term: TERM, call, ticket: Ticket { asker, request } }",
         wrong: "Job { id: request.id, term: TERM, call, \
@@ -441,7 +441,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "a node that has just started says that a table does not exist",
-        first: 222,
+        first: 395,
         file: "tombolo/src/node/health.rs",
         right: "only.is_some_and(|name| self.raw_table(name).is_some())",
         wrong: "true",
