@@ -378,7 +378,7 @@ pub(in super::super) const PLANTED: &[Planted] = &[
     },
     Planted {
         name: "names of strict tables that were only heard are not passed on",
-        first: 956,
+        first: 1651,
         file: "tombolo/src/strict/host.rs",
         right: "names.union(&shown.told_by_peers)",
         wrong: "names.iter()",
