@@ -238,6 +238,12 @@ fn each_claim_decides_whether_a_missing_entry_may_arrive() {
     passes(1_316_525_678_642);
 }
 
+/// One site sets a field, while another writes the field's sum again without its expiry.
+#[test]
+fn a_reset_ends_the_increments_that_a_concurrent_renewal_repeats() {
+    passes(1_316_525_733_944);
+}
+
 #[test]
 fn the_faults_of_zonal_tables_stay_mended() {
     for (seed, case) in [

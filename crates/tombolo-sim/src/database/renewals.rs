@@ -9,7 +9,7 @@ use crate::violation::Checked;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Millis};
-use tombolo_data::encoding::Lifetime;
+use tombolo_data::encoding::{Lifetime, Sum};
 use tombolo_data::{Aspect, Records, Subject};
 
 impl World {
@@ -124,6 +124,7 @@ impl World {
             self.procs[process].look(self.database(), |t| t.origins().is_live(member.dot));
         let is_sealed = member.value.as_deref().is_some_and(|value| subject.is_fold(value));
         let may_lose = self.clients.history.may_hide(&self.clients.workload.key_in(&member.key));
+        let has = |op: &Op| self.procs[process].has(self.database(), op.dot);
         let ends_it = |by: &Op| match &by.value {
             Some(value) if subject.is_removal(value) => true,
             Some(_) => self.may_be_lost(by) || self.has_survived(process, by),
@@ -131,6 +132,7 @@ impl World {
         };
         is_live == Some(true)
             || log.is_cleared(member)
+            || log.newest_first(&member.key).any(|by| has(by) && resets(by, member))
             || member.expires.is_some_and(|at| at.0 <= self.clients.latest)
             || log.replacers(member.dot).iter().any(|by| ends_it(self.op(*by)))
     }
@@ -146,6 +148,18 @@ impl World {
         let may_be_unknown = self.config.forgetting || self.procs.iter().any(|it| !it.alive);
         was_written_anew || may_be_unknown || self.config.short_of_memory
     }
+}
+
+/// Tests if `by` is a client's reset that has seen all increments in `sum`. It need not have seen
+/// the write `sum` itself, which may repeat the increments with another expiry.
+fn resets(by: &Op, sum: &Op) -> bool {
+    let subject = Subject::of(&sum.key);
+    let version = |value| Sum::parse(value).map(Sum::version);
+    let Some((reset, sum)) = by.value.as_deref().zip(sum.value.as_deref()) else { return false };
+    by.cause == Cause::Client
+        && subject.counts(sum)
+        && subject.is_removal(reset)
+        && version(reset) >= version(sum)
 }
 
 /// Returns the lifetime that `op` writes, if it writes one.
