@@ -103,7 +103,7 @@ fn members(asked: &[(String, Status)]) -> Vec<MemberStatus> {
 
 fn look_for(member: &MemberStatus, asked: &[(String, Status)]) -> Result<(String, Status), String> {
     if member.state != MemberState::Up {
-        return Err(format!("it is {}", member.state));
+        return Err("it is down or cut off".to_owned());
     }
     let Some((first, view)) = asked.first() else { return Err("nobody knows it".to_owned()) };
     let name_it = "name its HTTP address too, with --http";

@@ -237,7 +237,7 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
     let both = format!("{},{}", one.http(), two.http());
     let (code, out, _) = run_at(&both, &["verify"]);
     assert_eq!(code, 1, "{out}");
-    assert!(out.contains("n3 was not compared: it is down"), "{out}");
+    assert!(out.contains("n3 was not compared: it is down or cut off"), "{out}");
 
     // A node with another distance between its ports is only compared if its HTTP address is given.
     let ports = free_ports(3);
