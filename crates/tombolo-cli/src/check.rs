@@ -31,7 +31,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     let given = Sources::of_process(None, &args.settings);
     let asked = args.settings.http_alone().or_else(|| given.as_ref().ok()?.http_of_client());
     if let Some(address) = asked.filter(|_| args.config.is_none()) {
-        return Ok(status_of(print_risks(&Api::new(address))? == 0));
+        return Ok(status_of(check_cluster(&Api::new(address))?));
     }
     let is_bare = args.config.is_none() && given.is_ok_and(|it| it.is_empty());
     let packaged = Some(Path::new(PACKAGED)).filter(|file| is_bare && file.exists());
@@ -66,8 +66,8 @@ pub fn run(args: &ServeArgs) -> Exit {
         print_line(format!("weak: {weakness}"));
     }
     // A configuration is also checked before its node starts.
-    let is_safe = match print_risks(&Api::new(&config.http.to_string())) {
-        Ok(risks) => risks == 0,
+    let is_safe = match check_cluster(&Api::new(&config.http.to_string())) {
+        Ok(is_safe) => is_safe,
         Err(ApiError::NoNode(why)) => {
             print_line(format!("only the settings were checked, not the cluster: {why}"));
             risk_of_the_start(&config).inspect(print_risk).is_none()
@@ -93,8 +93,8 @@ struct Report {
     risks: Option<Vec<Risk>>,
 }
 
-/// Prints the risks that a node names, and returns their number.
-fn print_risks(api: &Api) -> Result<usize, ApiError> {
+/// Prints the risks that a node names. Returns true if it sees the whole cluster, and no risk.
+fn check_cluster(api: &Api) -> Result<bool, ApiError> {
     let report: Report = api.get("status")?;
     let Report { name, cluster, version, verdict, strict, risks } = report;
     let risks = risks.ok_or_else(|| {
@@ -102,11 +102,15 @@ fn print_risks(api: &Api) -> Result<usize, ApiError> {
             "{name} runs Tombolo {version}, which names no risks. Ask a node of this release"
         ))
     })?;
-    if verdict == Verdict::Joining {
-        print_line(format!("{name} has not joined its cluster: check again when it has"));
-    }
-    if matches!(verdict, Verdict::Down | Verdict::Split) {
-        print_line(format!("{name} does not reach every member: check again when it does"));
+    let blind_spot = match verdict {
+        Verdict::Joining => Some("has not joined its cluster: check again when it has"),
+        Verdict::Down | Verdict::Split => {
+            Some("does not reach every member: check again when it does")
+        }
+        _ => None,
+    };
+    if let Some(why) = blind_spot {
+        print_line(format!("{name} {why}"));
     }
     if strict.is_some_and(|group| group.has_fault()) {
         print_line(format!("the strict tables have a fault on {name}: see `tombolo status`"));
@@ -118,7 +122,7 @@ fn print_risks(api: &Api) -> Result<usize, ApiError> {
     };
     print_line(format!("cluster {cluster}, as {name} sees it: {found}"));
     risks.iter().for_each(print_risk);
-    Ok(risks.len())
+    Ok(risks.is_empty() && blind_spot.is_none())
 }
 
 fn print_risk(risk: &Risk) {

@@ -138,6 +138,29 @@ fn a_node_that_refuses_the_check_does_not_pass_it() {
     });
 }
 
+#[test]
+fn a_risk_does_not_pass_because_its_member_is_down() {
+    let folder = tempfile::tempdir().unwrap();
+    let start = |name: &str, flags: &[&str]| {
+        let data = format!("--data-dir={}/{name}", folder.path().display());
+        Node::start(name, &[&[data.as_str()], flags].concat())
+    };
+    let one = start("n1", &["--max-memory=400MiB"]);
+    one.wait_until_ready();
+    let two = start("n2", &["--max-memory=400MiB", "--join", &one.cluster()]);
+    let small = start("n3", &["--max-memory=100MiB", "--join", &one.cluster()]);
+    let nodes = [one, two, small];
+    wait_until_whole(&nodes);
+    let [one, _two, mut small] = nodes;
+    let check = || run(tombolo().args(["check", "--http", &one.http()]));
+    wait_until("the limits are named", || check().1.contains("--max-memory"));
+    small.process.signal(rustix::process::Signal::KILL);
+    small.process.wait();
+    wait_until("the death", || check().1.contains("n1 does not reach every member"));
+    let (code, text) = check();
+    assert_eq!(code, 1, "{text}");
+}
+
 #[track_caller]
 fn passes(check: &mut Command) {
     let (code, text) = run(check);
