@@ -201,7 +201,7 @@ fn change(mutant: &Mutant) -> Change {
 /// Builds one program with `arguments` of cargo, and returns its path.
 fn build(copy: &Path, arguments: &[&str]) -> Result<PathBuf> {
     let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_string()));
-    cargo.args(arguments).args(["--offline", "--profile", "simulate"]);
+    cargo.args(arguments).args(["--profile", "simulate"]);
     cargo.arg("--message-format=json-render-diagnostics");
     let built = cargo.env("CARGO_TARGET_DIR", copy.join("target")).current_dir(copy).output()?;
     if !built.status.success() {
