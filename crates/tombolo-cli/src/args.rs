@@ -131,8 +131,8 @@ pub enum Command {
     /// Names the weaknesses of a configuration, and the risks of its cluster if the node runs.
     /// Without any setting it checks /etc/tombolo/tombolo.toml, if that exists. With --http alone
     /// or just a client's variables, it only asks that node. Exit status: 0 nothing was found, 1
-    /// something was, or a member is out of reach, 2 `serve` would refuse the configuration, or
-    /// that node does not answer.
+    /// something was, or the node does not see its whole cluster, 2 `serve` would refuse the
+    /// configuration, or that node does not answer.
     Check(Box<ServeArgs>),
     /// Backs up the tables of a running node into a file.
     Backup(AtNode<BackupArgs>),
