@@ -224,6 +224,7 @@ impl<S: Store> Content<S> {
             Change::Put { .. } | Change::Delete | Change::Retract => {}
         }
         self.tell_expiry_of(key, now);
+        self.feed.before_change(key, now, &self.replica);
         let event = self.replica.write(now, key, change)?;
         self.follow_event(key, &event);
         Some(self.replica.written(&event))
@@ -256,6 +257,7 @@ impl<S: Store> Content<S> {
                 .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
         }
         self.tell_expiry_of(op.key, op.entry.stamp.millis());
+        self.feed.before_change(op.key, self.replica.time(), &self.replica);
         self.note_foreign(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
@@ -268,6 +270,7 @@ impl<S: Store> Content<S> {
         if !dots.is_empty() && self.replica.clear_markers().contains(key) {
             while self.free_next() {}
         }
+        self.feed.before_change(key, self.replica.time(), &self.replica);
         new.inspect(|entry| self.note_foreign(key, entry));
         self.replica.merge(key, dots, new, false);
         match &new {
@@ -364,6 +367,7 @@ impl<S: Store> Content<S> {
 
     /// Removes the value `dot` of `key`, which has expired.
     pub fn expire(&mut self, key: &[u8], dot: Dot) {
+        self.feed.before_change(key, self.replica.time(), &self.replica);
         self.replica.expire(key, dot);
         self.follow(key);
     }

@@ -2,12 +2,14 @@
 //!
 //! A sweep removes a value seconds after its expiry (rule 9). This index has the expiries of the
 //! next minute, and a walk over the table refills it. An expiry that does not fit is told by the
-//! sweep.
+//! sweep. The fields of a hash are also listed by their hash, because one announcement stands for
+//! all of them that are due.
 
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 
 /// Milliseconds ahead up to which expiries are kept.
 const AHEAD: u64 = 60_000;
@@ -24,7 +26,12 @@ type Item = (Millis, Box<[u8]>);
 /// The keys of a table by the expiries of their values.
 #[derive(Debug)]
 pub struct Expiries {
-    waiting: BTreeSet<Item>,
+    /// The values that were not told as expired. True for a field whose expiry was announced.
+    waiting: BTreeMap<Item, bool>,
+    /// The waiting fields for which no announcement was tried, each after the key of its hash.
+    fields: BTreeSet<(Box<[u8]>, Item)>,
+    /// Returns the key of the hash whose field a record holds.
+    hash_of: fn(&[u8]) -> Option<&[u8]>,
     /// The values that were told as expired, and that no sweep has removed yet.
     told: BTreeSet<Item>,
     bytes: usize,
@@ -35,10 +42,17 @@ pub struct Expiries {
 }
 
 impl Expiries {
-    /// Creates an index that the first walk will fill.
-    pub fn new() -> Expiries {
-        let (waiting, told) = Default::default();
-        Expiries { waiting, told, bytes: 0, left_out: None, walk: Some(Cursor::START) }
+    /// Creates an index that the first walk over a store of the type `S` will fill.
+    pub fn new<S: Store>() -> Expiries {
+        Expiries {
+            waiting: BTreeMap::new(),
+            fields: BTreeSet::new(),
+            hash_of: |record| S::is_field(record).then(|| S::key_of(record)),
+            told: BTreeSet::new(),
+            bytes: 0,
+            left_out: None,
+            walk: Some(Cursor::START),
+        }
     }
 
     /// Notes that a value of `key` expires `at` a time.
@@ -47,21 +61,77 @@ impl Expiries {
             return self.leave_out(at);
         }
         let item = (at, key.into());
-        if !self.told.contains(&item) && self.waiting.insert(item) {
+        if !self.told.contains(&item) && !self.waiting.contains_key(&item) {
             self.bytes += OVERHEAD + key.len();
+            self.add_waiting(item);
         }
         while self.bytes > LIMIT
-            && let Some((last, key)) = self.waiting.pop_last()
+            && let Some((last, _)) = self.waiting.pop_last()
         {
-            self.bytes -= OVERHEAD + key.len();
-            self.leave_out(last);
+            self.bytes -= OVERHEAD + last.1.len();
+            self.unlist_field(&last);
+            self.leave_out(last.0);
         }
     }
 
-    /// Keeps an expiry that was inserted from being told, also by the sweep. Returns true if it was
-    /// still to be told.
-    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) -> bool {
-        self.waiting.take(&(at, key.into())).is_some_and(|item| self.told.insert(item))
+    fn add_waiting(&mut self, item: Item) {
+        if let Some(hash) = (self.hash_of)(&item.1) {
+            self.bytes += OVERHEAD + hash.len() + item.1.len();
+            self.fields.insert((hash.into(), item.clone()));
+        }
+        self.waiting.insert(item, false);
+    }
+
+    /// Keeps the expiry of a field from being announced. It is still told.
+    pub fn unlist_field(&mut self, item: &Item) {
+        if let Some(hash) = (self.hash_of)(&item.1)
+            && self.fields.remove(&(hash.into(), item.clone()))
+        {
+            self.bytes -= OVERHEAD + hash.len() + item.1.len();
+        }
+    }
+
+    /// Keeps an expiry that was inserted from being told, also by the sweep. Returns `None` unless
+    /// it was still to be told, and then true if it was announced.
+    pub fn count_as_told(&mut self, at: Millis, key: &[u8]) -> Option<bool> {
+        let (item, is_announced) = self.waiting.remove_entry(&(at, key.into()))?;
+        self.unlist_field(&item);
+        self.told.insert(item);
+        Some(is_announced)
+    }
+
+    /// Returns true if a field waits for its announcement.
+    pub fn has_fields(&self) -> bool {
+        !self.fields.is_empty()
+    }
+
+    /// The hash of the next value to be told, if that is a field which has expired by `now`.
+    pub fn next_hash(&self, now: Millis) -> Option<Box<[u8]>> {
+        let ((at, record), _) = self.waiting.first_key_value()?;
+        (self.hash_of)(record).filter(|_| *at <= now).map(Box::from)
+    }
+
+    /// Passes the records of the fields of `hash` that have expired by `now` to `announce`, each
+    /// only once. They count as announced if that returns an announcement.
+    pub fn announce_fields<A>(
+        &mut self,
+        hash: &[u8],
+        now: Millis,
+        announce: impl FnOnce(&[&[u8]]) -> Option<A>,
+    ) -> Option<A> {
+        if !self.has_fields() || self.next()? > now {
+            return None;
+        }
+        let from = |at| (Box::from(hash), (at, Box::default()));
+        let due = self.fields.range(from(Millis(0))..from(now.plus(1)));
+        let due: Vec<Item> = due.map(|(_, item)| item.clone()).collect();
+        let records: Vec<&[u8]> = due.iter().map(|(_, record)| &**record).collect();
+        let announcement = if due.is_empty() { None } else { announce(&records) };
+        for item in due {
+            self.unlist_field(&item);
+            self.waiting.insert(item, announcement.is_some());
+        }
+        announcement
     }
 
     fn leave_out(&mut self, at: Millis) {
@@ -72,28 +142,31 @@ impl Expiries {
     pub fn remove(&mut self, at: Millis, key: &[u8]) -> bool {
         let item = (at, key.into());
         let was_told = self.told.remove(&item);
-        if was_told || self.waiting.remove(&item) {
+        if was_told || self.waiting.remove(&item).is_some() {
             self.bytes -= OVERHEAD + key.len();
+            self.unlist_field(&item);
         }
         was_told
     }
 
     /// The earliest expiry that was not told.
     pub fn next(&self) -> Option<Millis> {
-        self.waiting.first().map(|(at, _)| *at)
+        self.waiting.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Takes a key whose value has expired by `now`, or is back because the time was set back.
-    pub fn take_turned(&mut self, now: Millis) -> Option<Box<[u8]>> {
-        let (item, to) = if self.next().is_some_and(|at| at <= now) {
-            (self.waiting.pop_first()?, &mut self.told)
-        } else {
-            self.told.last().filter(|(at, _)| *at > now)?;
-            (self.told.pop_last()?, &mut self.waiting)
-        };
-        let key = item.1.clone();
-        to.insert(item);
-        Some(key)
+    /// Returns true with it if that was announced.
+    pub fn take_turned(&mut self, now: Millis) -> Option<(Box<[u8]>, bool)> {
+        if self.next().is_some_and(|at| at <= now) {
+            let (item, is_announced) = self.waiting.pop_first()?;
+            self.unlist_field(&item);
+            self.told.insert(item.clone());
+            return Some((item.1, is_announced));
+        }
+        self.told.last().filter(|(at, _)| *at > now)?;
+        let item = self.told.pop_last()?;
+        self.add_waiting(item.clone());
+        Some((item.1, false))
     }
 
     /// Does one step of the walk, if one is due. Returns true if more steps follow.

@@ -23,6 +23,9 @@ const OVERHEAD: usize = 128;
 /// Number of expiries that are published in one step.
 const EXPIRIES: usize = 256;
 
+/// Bytes after which such a step ends early, so that watchers do not fall behind.
+const EXPIRED_BYTES: usize = 256 << 10;
+
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ChangeKind {
@@ -59,6 +62,8 @@ pub struct KeyChange {
     /// True if the key holds several differing values. The table's policy picks the visible value,
     /// and must be called when the change is read, outside of every lock.
     pub contested: bool,
+    /// True for the expiry of a field that an earlier change has [announced](Feed::tell_expiries).
+    pub is_announced: bool,
 }
 
 /// Error: the changes after the requested number are no longer kept, or the number was never
@@ -97,6 +102,8 @@ struct Open {
     /// See [`Feed::tell_expiries`].
     bracket: &'static [u8],
     is_in_bracket: bool,
+    /// The values that `bracket` has had, until the transaction that it encloses begins to write.
+    announced: Vec<u8>,
 }
 
 impl Feed {
@@ -142,12 +149,28 @@ impl Feed {
         core::mem::replace(&mut open.taken, open.head) != open.head
     }
 
+    /// Announces the expired fields of the key that the record `key` belongs to, before that is
+    /// changed at `time`. In a bracket, does so for the keys that the transaction has announced:
+    /// it need not write them, and a field that arrives with it must not expire before it.
+    #[inline]
+    pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
+        match self.open.as_ref().filter(|open| open.bracket != key) {
+            Some(open) if open.is_in_bracket => self.announce_fields_ahead(time, replica),
+            Some(_) => self.announce_fields(S::key_of(key), time, replica),
+            None => {}
+        }
+    }
+
     /// Publishes the replica's last change, which was made to `key`.
     #[inline]
     pub fn on_change<S: Store>(&mut self, key: &[u8], replica: &Replica<S>) {
         if self.open.is_some()
             && let Some((before, after)) = replica.delta().values()
         {
+            let is_bracket = self.open.as_ref().is_some_and(|open| open.bracket == key);
+            if is_bracket {
+                self.follow_bracket(after, replica);
+            }
             if self.next_expiry().is_some_and(|at| at <= replica.time()) {
                 self.publish_overtaken(key, before, replica.time(), replica);
                 self.publish_string_beside(key, after, replica);
@@ -160,7 +183,7 @@ impl Feed {
             if !was_told || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
             }
-            if let Some(open) = self.open.as_mut().filter(|open| open.bracket == key) {
+            if let Some(open) = self.open.as_mut().filter(|_| is_bracket) {
                 open.is_in_bracket = !after.is_empty();
             }
         }
@@ -173,6 +196,10 @@ impl Feed {
     /// Between the put and the delete of the record `bracket`, an expiry would pass for a write of
     /// the transaction that these enclose. So only those of the written keys are published there,
     /// each right after a [`Shown`](ChangeKind::Shown) of `bracket`.
+    ///
+    /// The expiry of fields is [announced](Store::announce_expiry) first, and before a later
+    /// write of their key, in the value of a [`Hidden`](ChangeKind::Hidden) of `bracket`. Fields
+    /// that arrive expired, and outside of a bracket, are not announced.
     pub fn tell_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
@@ -181,7 +208,7 @@ impl Feed {
         let Some(open) = &mut self.open else { return false };
         open.bracket = bracket;
         open.is_in_bracket = false;
-        let expiries = open.expiries.get_or_insert_with(Expiries::new);
+        let expiries = open.expiries.get_or_insert_with(Expiries::new::<S>);
         expiries.refill(replica.store(), replica.time()) | self.publish_expired(replica)
     }
 
@@ -201,12 +228,52 @@ impl Feed {
     }
 
     fn publish_expired<S: Store>(&mut self, replica: &Replica<S>) -> bool {
+        let mut bytes = 0;
         for _ in 0..EXPIRIES {
+            if let Some(hash) = self.expiries().and_then(|all| all.next_hash(replica.time())) {
+                self.announce_fields(&hash, replica.time(), replica);
+            }
             let turned = self.expiries().and_then(|all| all.take_turned(replica.time()));
-            let Some(key) = turned else { return false };
-            self.publish(standing(&key, ChangeKind::Update, ChangeKind::Delete, replica));
+            let Some((key, is_announced)) = turned else { return false };
+            let change = standing(&key, ChangeKind::Update, ChangeKind::Delete, replica);
+            bytes += change.as_ref().map_or(0, size);
+            self.publish(change.map(|change| KeyChange { is_announced, ..change }));
+            if bytes >= EXPIRED_BYTES {
+                break;
+            }
         }
         true
+    }
+
+    /// Keeps the announcements that the bracket `holds` now, or uses them at its delete.
+    fn follow_bracket<S: Store>(&mut self, holds: &[Entry], replica: &Replica<S>) {
+        let Some(piece) = holds.last().and_then(|it| it.value.as_deref()) else {
+            return self.announce_fields_ahead(replica.time(), replica);
+        };
+        if let Some(open) = &mut self.open
+            && open.expiries.as_ref().is_some_and(Expiries::has_fields)
+        {
+            open.announced.extend_from_slice(piece);
+        }
+    }
+
+    /// Announces the expired fields of the keys that the present transaction has announced.
+    fn announce_fields_ahead<S: Store>(&mut self, time: Millis, replica: &Replica<S>) {
+        let Some(open) = &mut self.open else { return };
+        for key in S::announced_keys(&core::mem::take(&mut open.announced)) {
+            self.announce_fields(key, time, replica);
+        }
+    }
+
+    /// Announces the fields of `hash` that have expired by `time`, however many they are.
+    fn announce_fields<S: Store>(&mut self, hash: &[u8], time: Millis, replica: &Replica<S>) {
+        let announce = |fields: &[&[u8]]| replica.store().announce_expiry(hash, fields, time);
+        if let Some(Open { expiries: Some(expiries), bracket, .. }) = self.open.as_deref_mut()
+            && let Some(announcement) = expiries.announce_fields(hash, time, announce)
+        {
+            let change = plain(bracket, ChangeKind::Hidden, announcement.into());
+            self.publish(Some(change));
+        }
     }
 
     /// Publishes the expiry of a string whose key the record `part` begins anew, as a collection.
@@ -238,14 +305,17 @@ impl Feed {
         let unhidden = before.iter().filter(|it| !replica.hides(it.as_ref().owner()));
         let deadlines = unhidden.map(|it| it.expires.filter(|at| *at <= time));
         if deadlines.clone().all(|passed| passed.is_some())
-            && deadlines.flatten().filter(|at| expiries.count_as_told(*at, key)).count() > 0
+            && let Some(is_announced) =
+                deadlines.flatten().filter_map(|at| expiries.count_as_told(at, key)).min()
             && let Some(expiry) = change_between(key, before, &[], replica)
         {
-            if let Some(open) = self.open.as_ref().filter(|open| open.is_in_bracket) {
+            if let Some(open) =
+                self.open.as_ref().filter(|open| open.is_in_bracket && !is_announced)
+            {
                 let mark = standing(open.bracket, ChangeKind::Shown, ChangeKind::Hidden, replica);
                 self.publish(mark);
             }
-            self.publish(Some(expiry));
+            self.publish(Some(KeyChange { is_announced, ..expiry }));
         }
     }
 
@@ -272,6 +342,10 @@ impl Feed {
             // A transaction that writes a value whose time is over announces that itself.
             if is_in_bracket && at <= entry.stamp.millis().min(replica.time()) {
                 expiries.count_as_told(at, key);
+            }
+            // Each field of a batch would be announced alone, before the next one arrives.
+            if !is_in_bracket && at <= replica.time() {
+                expiries.unlist_field(&(at, key.into()));
             }
         }
         // Siblings with one deadline share an item of the index.
@@ -439,5 +513,10 @@ fn differ(values: &[&Entry]) -> bool {
 
 fn change(key: &[u8], kind: ChangeKind, of: &Entry, contested: bool) -> Option<KeyChange> {
     let value = of.value.clone().filter(|_| LeaseId::of_keeper(of.as_ref().owner()).is_none())?;
-    Some(KeyChange { number: 0, key: key.into(), kind, value, expires: of.expires, contested })
+    Some(KeyChange { expires: of.expires, contested, ..plain(key, kind, value) })
+}
+
+fn plain(key: &[u8], kind: ChangeKind, value: Arc<[u8]>) -> KeyChange {
+    let key = key.into();
+    KeyChange { number: 0, key, kind, value, expires: None, contested: false, is_announced: false }
 }

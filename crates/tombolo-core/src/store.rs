@@ -187,6 +187,37 @@ pub trait Store {
         false
     }
 
+    /// The key of clients that `record` belongs to.
+    fn key_of(record: &[u8]) -> &[u8]
+    where
+        Self: Sized,
+    {
+        record
+    }
+
+    /// Returns true if `record` belongs to a field of a hash, which may expire by itself.
+    fn is_field(_record: &[u8]) -> bool
+    where
+        Self: Sized,
+    {
+        false
+    }
+
+    /// The keys of clients that the announcements of a transaction name.
+    fn announced_keys(_announcements: &[u8]) -> Vec<&[u8]>
+    where
+        Self: Sized,
+    {
+        Vec::new()
+    }
+
+    /// Returns the announcement that fields of `hash` have expired by `time`, which also says if
+    /// that has deleted the key. It is empty if readers did not see these `records` anyway, and
+    /// `None` if they still see all their fields.
+    fn announce_expiry(&self, _hash: &[u8], _records: &[&[u8]], _time: Millis) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Restricts readers to the records of these owners; `None` shows all records. This affects
     /// only concurrent readers: the table's own steps track the owners themselves.
     fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}

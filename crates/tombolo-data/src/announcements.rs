@@ -30,6 +30,21 @@ impl<'a> Announcement<'a> {
     /// announcements of one transaction.
     pub const RECORD: &'static [u8] = &[RESERVED[0], RESERVED[1], RESERVED[2], 8];
 
+    /// Encodes the announcements that fields of the hash `key` have expired, and that this has
+    /// deleted the key if it `is_emptied`. Each node makes them for its own watchers.
+    pub fn of_expired_fields(key: &[u8], is_emptied: bool) -> Vec<u8> {
+        let mut all = Vec::new();
+        Announcement { class: b'h', name: "hexpired", key }.append_to(&mut all);
+        if is_emptied {
+            Announcement { class: b'g', name: "del", key }.append_to(&mut all);
+        }
+        all
+    }
+
+    fn append_to(&self, all: &mut Vec<u8>) {
+        *all = postcard::to_extend(self, std::mem::take(all)).expect("a vector takes any size");
+    }
+
     /// Decodes announcements, up to the first that is malformed.
     pub fn all_in(mut bytes: &'a [u8]) -> impl Iterator<Item = Announcement<'a>> {
         std::iter::from_fn(move || {
@@ -83,8 +98,7 @@ impl Transaction<'_> {
         // A meter that halts fails the whole command.
         let _ = self.charge(1, 2 * (announcement.name.len() + announcement.key.len()));
         if let Some(all) = self.writes.as_mut().and_then(|writes| writes.announced.as_mut()) {
-            let longer = postcard::to_extend(announcement, std::mem::take(all));
-            *all = longer.expect("a vector takes any size");
+            announcement.append_to(all);
         }
     }
 

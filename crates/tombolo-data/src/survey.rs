@@ -25,6 +25,11 @@ impl Transaction<'_> {
         self.records.collection(key, self.start.now).is_some()
     }
 
+    /// Returns true if `key` has the record of a collection's expiry, with or without members.
+    pub fn has_lifetime(&self, key: &[u8]) -> bool {
+        self.records.collection(key, self.start.now).is_some_and(|found| found.lifetime().is_some())
+    }
+
     /// Returns true if `key` has expired members or increments that are not removed yet.
     pub fn has_remains(&self, key: &[u8]) -> bool {
         let found = self.records.collection(key, self.start.now);

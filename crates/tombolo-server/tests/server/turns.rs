@@ -210,13 +210,26 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
         ("set K 1 pxat T", "expired"),
         ("set K 1 pxat T;incr K", "expired"),
         ("sadd K a;pexpireat K T", "expired"),
+        ("hsetex K pxat T fields 1 a 1", "hexpired del"),
+        ("hsetex K pxat T fields 1 a 1;pexpireat K T", "expired"),
+        ("hsetex K pxat T fields 2 a 1 c 1", "hexpired del"),
+        ("hincrby K a 1;hpexpireat K T fields 1 a", "hexpired del"),
     ];
-    let next = [("incr K", "incrby"), ("set K 1", "set"), ("hset K a 2", "hset"), ("del K", "")];
-    let field = (("hsetex K pxat T fields 1 a 1", "hexpired del"), ("hset K a 2", "hset"));
+    let next = [
+        ("incr K", "incrby"),
+        ("set K 1", "set"),
+        ("hset K a 2", "hset"),
+        ("hset K z 2", "hset"),
+        ("sadd K b;del K", "sadd del"),
+        ("del K", ""),
+    ];
+    let one_of_two = ("hsetex K pxat T fields 1 a 1;hset K b 1", "hexpired");
+    let beside = [("del K", "del"), ("hdel K b", "hdel del"), ("copy source K replace", "copy_to")];
     let stories = ends.into_iter().flat_map(|end| next.map(|write| (end, write)));
-    let stories: Vec<_> = stories.chain([field]).collect();
+    let stories: Vec<_> = stories.chain(beside.map(|write| (one_of_two, write))).collect();
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events KA", "+OK|");
+    client.ask("set source 1", "+OK|");
     let now: u64 = client.call("time")[0].as_str().unwrap().parse().unwrap();
     let deadline = format!("{}000", now + 5);
     // Expiries of one millisecond are told in the order of their records.
@@ -230,7 +243,7 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
     subscriber.call("psubscribe __keyspace@0__:k*");
     client.call("multi");
     for (at, (_, (write, _))) in stories.iter().enumerate() {
-        client.call(&write.replace('K', &format!("k{at}")));
+        write.replace('K', &format!("k{at}")).split(';').for_each(|line| _ = client.call(line));
     }
     while looker.call("exists a0") == 1 {
         tombolo_platform::task::sleep(Duration::from_millis(1));
@@ -244,6 +257,44 @@ fn a_key_that_is_written_while_thousands_of_expiries_wait_expires_first() {
         let of_key = told.iter().filter(|it| it[2] == format!("__keyspace@0__:k{at}"));
         let names: Vec<_> = of_key.map(|it| it[3].as_str().unwrap()).collect();
         assert_eq!(names.join(" "), format!("{expiry} {event}").trim(), "{end}, then {write}");
+    }
+}
+
+#[apply(simulated)]
+fn fields_that_expire_together_are_one_event_however_much_they_hold() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    let now: u64 = client.call("time")[0].as_str().unwrap().parse().unwrap();
+    let value = "v".repeat(20_000);
+    // Even 256 of them are more than a watcher may fall behind.
+    for field in 0..300 {
+        client.ask(&format!("hsetex k pxat {}000 fields 1 {field} {value}", now + 20), ":1|");
+    }
+    let mut subscriber = server.connect();
+    subscriber.call("subscribe __keyspace@0__:k");
+    while client.call("exists k") == 1 {
+        tombolo_platform::task::sleep(Duration::from_millis(5));
+    }
+    client.ask("set k 1", "+OK|");
+    tombolo_platform::task::sleep(Duration::from_secs(4));
+    client.call("publish __keyspace@0__:k end");
+    ["hexpired", "del", "set", "end"].iter().for_each(|it| assert_eq!(subscriber.reply()[2], *it));
+}
+
+#[apply(simulated)]
+fn a_hash_whose_last_field_has_expired_does_not_expire_once_more() {
+    let (server, mut client) = server();
+    client.ask("config set notify-keyspace-events KA", "+OK|");
+    let mut subscriber = server.connect();
+    client.ask("multi", "+OK|");
+    client.ask("hsetex k px 1000 fields 1 a 1", "+QUEUED|");
+    client.ask("pexpire k 1400", "+QUEUED|");
+    subscriber.call("subscribe __keyspace@0__:k");
+    client.call("exec");
+    tombolo_platform::task::sleep(Duration::from_secs(10));
+    client.ask("set k 1 px 100", "+OK|");
+    for event in "hset hexpire expire hexpired del set expire expired".split(' ') {
+        assert_eq!(subscriber.reply()[2], event);
     }
 }
 

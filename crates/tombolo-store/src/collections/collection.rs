@@ -57,7 +57,7 @@ impl Collection {
     /// The collection in `record` as it is at `now`. `None` if it has neither members, not even
     /// hidden ones, nor a lifetime.
     #[inline]
-    pub(super) fn at(record: Record, now: Millis) -> Option<Collection> {
+    pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = Slot::of(&record).map(|slot| slot.at(now));
         Collection::of(record, large, |_| now).without_expired_hash(now).unless_bare()
     }

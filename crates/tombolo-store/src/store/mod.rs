@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
 use tombolo_core::{Replacement, Store, Takes, VersionVector};
-use tombolo_data::encoding::{Lifetime, PartKey, RESERVED, Reach, Role, Sum};
-use tombolo_data::{Arrivals, Subject};
+use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, RESERVED, Reach, Role, Sum};
+use tombolo_data::{Announcement, Arrivals, Subject};
 
 /// Number of shards of a table. The write that finds a shard full moves it to a larger array: at
 /// ten million records that copies about 80,000 pointers.
@@ -301,6 +301,22 @@ impl Store for ConcurrentStore {
         let mut is_alone = true;
         self.entries(key, &mut |string| is_alone &= !string.is_visible(last));
         is_alone
+    }
+
+    fn key_of(record: &[u8]) -> &[u8] {
+        Subject::of(record).key
+    }
+
+    fn is_field(record: &[u8]) -> bool {
+        PartKey::parse(record).is_some_and(|part| part.role.of() == Some(CollectionType::Hash))
+    }
+
+    fn announced_keys(announcements: &[u8]) -> Vec<&[u8]> {
+        Announcement::all_in(announcements).map(|it| it.key).collect()
+    }
+
+    fn announce_expiry(&self, hash: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
+        self.announce_fields(hash, records, time)
     }
 
     fn take_cleared(&mut self) -> Option<Box<[u8]>> {

@@ -1,10 +1,11 @@
 //! Changes of the records of collections.
 
 use super::ConcurrentStore;
-use crate::collections::{Changed, Slot, Standing, replaced_in_small};
+use crate::collections::{Changed, Collection, Slot, Standing, replaced_in_small};
 use crate::record::{Gone, Record};
-use tombolo_core::{EntryRef, Store};
-use tombolo_data::encoding::PartKey;
+use tombolo_core::{EntryRef, Millis, Store};
+use tombolo_data::encoding::{CollectionType, PartKey};
+use tombolo_data::{Announcement, Collection as _};
 
 impl ConcurrentStore {
     /// Calls `look` with the record of the collection `key`, as an open batch has left it.
@@ -109,6 +110,45 @@ impl ConcurrentStore {
             }
         }
         self.note_removed(replaced.unwrap_or(0));
+    }
+
+    /// Does [`Store::announce_expiry`].
+    pub(super) fn announce_fields(
+        &self,
+        key: &[u8],
+        records: &[&[u8]],
+        time: Millis,
+    ) -> Option<Vec<u8>> {
+        let mut hash = None;
+        self.with_collection(key, |record| hash = Collection::at(record.clone(), time));
+        let hash = hash?;
+        let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
+        if fields.peek().is_none() {
+            return Some(Vec::new());
+        }
+        // A field outlasts the expiry of some of its records.
+        let is_left = |name| {
+            hash.of() == Some(CollectionType::Hash)
+                && hash.get(name).is_some_and(|field| field.is_visible(time))
+        };
+        fields.find(|name| !is_left(name))?;
+        let mut is_emptied = hash.of().is_none();
+        self.entries(key, &mut |string| is_emptied &= !string.is_visible(time));
+        Some(Announcement::of_expired_fields(key, is_emptied))
+    }
+
+    /// Returns the name of the field to which `record` would count at `time`, but for its expiry.
+    /// `None` if that was deleted, or has ended with the lifetime of its `hash`.
+    fn field_in<'r>(&self, hash: &Collection, record: &'r [u8], time: Millis) -> Option<&'r [u8]> {
+        let part = PartKey::parse(record)?;
+        let cutoff = hash.lifetime().map(|lifetime| lifetime.cutoff(time));
+        let mut counts = false;
+        self.entries(record, &mut |entry| {
+            counts |= entry.value.is_some_and(|value| !part.is_reset(value))
+                && cutoff.is_none_or(|cutoff| cutoff <= entry.original().stamp.millis())
+                && !self.is_cleared(record, &entry);
+        });
+        counts.then(|| part.member_name())
     }
 
     /// Takes the record `key` of a collection out of the ordered index, if it has no value.

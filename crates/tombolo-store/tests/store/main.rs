@@ -6,6 +6,7 @@ mod collections;
 mod common;
 mod contract;
 mod eviction;
+mod fields;
 mod logged;
 mod ordered;
 mod reader;

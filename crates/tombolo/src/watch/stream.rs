@@ -127,7 +127,9 @@ impl Watch {
     }
 
     /// Makes the watch also emit the changes of [`Announcement::RECORD`]. A [`WatchEvent::Shown`]
-    /// of it says that the next change is an expiry, and no write of the transaction.
+    /// of it says that the next change is an expiry, and no write of the transaction. A
+    /// [`WatchEvent::Hidden`] of it has the announcements of fields that have expired, whose
+    /// deletes the watch then omits.
     #[must_use]
     pub fn with_announcements(mut self) -> Watch {
         self.tells_announcements = true;
@@ -256,8 +258,9 @@ impl Watch {
                 place.told = last;
                 let is_announcement =
                     *change.key == *Announcement::RECORD && place.table.rules().has_collections;
-                if is_announcement && !self.tells_announcements || is_silent(&place.table, &change)
-                {
+                let is_omitted =
+                    if self.tells_announcements { change.is_announced } else { is_announcement };
+                if is_omitted || is_silent(&place.table, &change) {
                     continue;
                 }
                 let offset = place.table.clock_offset();

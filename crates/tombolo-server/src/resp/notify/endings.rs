@@ -161,12 +161,17 @@ impl Endings {
             self.refilled.insert(key);
             return None;
         }
-        self.refilled.remove(&key);
-        // A hash whose fields have all expired does not expire once more.
-        if table.look(|at| at.has_remains(&key)) {
-            self.expired.insert(Arc::clone(&key), true);
-        }
+        self.deleted(table, &key);
         Some(key)
+    }
+
+    /// Notes that `key` is reported as deleted, because it has lost its last member.
+    pub(super) fn deleted(&mut self, table: &RawTable, key: &Arc<[u8]>) {
+        self.refilled.remove(key);
+        // A hash whose fields have all expired does not expire once more.
+        if table.look(|at| at.has_lifetime(key)) {
+            self.expired.insert(Arc::clone(key), true);
+        }
     }
 
     /// Returns true if this announcement shows that its key was emptied before.

@@ -332,6 +332,9 @@ impl Followed {
                     announced.get_or_insert_default().extend_from_slice(value);
                 }
                 WatchEvent::Shown { key, .. } if self.is_announcement(key) => endings.mark_next(),
+                WatchEvent::Hidden { key, value } if self.is_announcement(key) => {
+                    self.tell_of_fields(notifier, endings, value, &mut turn);
+                }
                 WatchEvent::Delete { key, .. } if self.is_announcement(key) => {
                     endings.end_transaction();
                     let all = announced.take().unwrap_or_default();
@@ -369,6 +372,26 @@ impl Followed {
             }
             notifier.notices.tell(&notifier.node, database, &[(it.class, it.name)], it.key);
         }
+    }
+
+    /// Tells what the table has `announced` about expired fields, which are all of one hash.
+    fn tell_of_fields(
+        &self,
+        notifier: &Notifier,
+        endings: &mut Endings,
+        announced: &[u8],
+        turn: &mut Turn,
+    ) {
+        let Some(last) = Announcement::all_in(announced).last() else { return };
+        let key = Arc::from(last.key);
+        self.tell_emptied(notifier, endings, Some(&key));
+        self.tell_announced(notifier, endings, announced);
+        // Only notifications make `endings` forget a key again.
+        if last.name == "del" && self.database.load(Ordering::Relaxed) != UNNUMBERED {
+            endings.deleted(&self.table, &key);
+        }
+        turn.note(key, true);
+        turn.latest = None;
     }
 
     /// Tells subscribers of a change unless it `is_announced`, and notes its key for the caches of
