@@ -1,7 +1,7 @@
 //! Looks at the stored collections for statistics, browsers and notifications. Unlike a read, such
 //! a look counts as no use of a key, sees no write of the transaction, and is never validated.
 
-use crate::encoding::CollectionType;
+use crate::encoding::{CollectionType, Lifetime};
 use crate::members::Members;
 use crate::transaction::Transaction;
 
@@ -28,6 +28,13 @@ impl Transaction<'_> {
     /// Returns true if `key` has the record of a collection's expiry, with or without members.
     pub fn has_lifetime(&self, key: &[u8]) -> bool {
         self.records.collection(key, self.start.now).is_some_and(|found| found.lifetime().is_some())
+    }
+
+    /// Returns true if `lifetime` is a value of that record whose deadline has passed, and nothing
+    /// is left of `key` that it has ended.
+    pub fn is_outlived(&self, key: &[u8], lifetime: &[u8]) -> bool {
+        Lifetime::parse(lifetime).is_some_and(|it| it.deadline <= self.start.now)
+            && !self.has_remains(key)
     }
 
     /// Returns true if `key` has expired members or increments that are not removed yet.

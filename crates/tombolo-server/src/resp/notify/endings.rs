@@ -93,6 +93,13 @@ impl Endings {
         subject: Subject<'_>,
         event: &WatchEvent,
     ) -> &'static [Name] {
+        // A sync brings back a freed lifetime if the peer has not swept its fields yet (rule 18).
+        if let WatchEvent::Insert { value, .. } = event
+            && !subject.is_removal(value)
+            && table.look(|at| at.is_outlived(key, value))
+        {
+            return &[];
+        }
         self.refilled.remove(key);
         let was_reported = self.written(key);
         let report = if was_reported { &[] } else { EXPIRED };
@@ -184,5 +191,29 @@ impl Endings {
     pub(super) fn caught_up(&mut self) {
         self.refilled = HashSet::new();
         self.freed = HashSet::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo::{Consistency, Declaration, Node};
+    use tombolo_data::encoding::Lifetime;
+    use tombolo_data::time::millis_at;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_lifetime_that_returns_after_its_collection_was_freed_is_no_event() {
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+        let declaration = Declaration::database(Consistency::Eventual);
+        let table = node.raw_table_with("database", declaration).await.unwrap();
+        let now = millis_at(table.look(|at| at.now()));
+        let subject = Subject { key: b"k", aspect: Aspect::Lifetime };
+        for (deadline, names) in [(now, &[][..]), (now.plus(3_600_000), &[(b'g', "expire")])] {
+            let value = Lifetime { deadline, ..Lifetime::default() }.to_bytes()[..].into();
+            let event = WatchEvent::Insert { key: Arc::default(), value, expires: None };
+            let told = Endings::default().names(&table, &subject.key.into(), subject, &event);
+            assert_eq!(told, names);
+        }
     }
 }
