@@ -232,6 +232,12 @@ fn a_survey_expects_no_room_from_the_lifetime_of_a_growing_collection() {
     passes(1_316_525_668_172);
 }
 
+/// The peer has reclaimed the members of a stream that this side has renewed.
+#[test]
+fn a_survey_expects_no_room_from_members_that_are_alive_here() {
+    passes(23_021_890_066_882);
+}
+
 /// One claim of a pipeline ends the delivery of a missing entry, and the next keeps another site's.
 #[test]
 fn each_claim_decides_whether_a_missing_entry_may_arrive() {

@@ -8,8 +8,8 @@ use super::removals::{Dead, Removals};
 use crate::clock::{Dots, VersionVector};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
-use crate::message::{Chunk, ChunkKey};
-use crate::replica::Replica;
+use crate::message::{Chunk, ChunkKey, SyncEnd};
+use crate::replica::{Reclaimer, Replica};
 use crate::store::{Replacement, Store};
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -226,7 +226,8 @@ impl Survey {
                 let Dead { key, dot, .. }: &Dead = dead;
                 Replacement { key, gone: vec![*dot], new: Vec::new() }
             };
-            let counted = found.filter(|dead| !dead.dot.is_in(&self.uncounted));
+            let is_kept = |dead: &Dead| keeps(content.replica(), dead, seen, removals.end());
+            let counted = found.filter(|dead| !dead.dot.is_in(&self.uncounted) && !is_kept(dead));
             let removals: Vec<_> = counted.map(removal).collect();
             let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
             self.bytes += content.replica().store().growth(&removals, saved);
@@ -254,6 +255,20 @@ impl Survey {
             has_merged: self.has_merged,
         }
     }
+}
+
+/// Returns true for a member that the responder has reclaimed, and that is alive here (rule 18).
+fn keeps<S: Store>(replica: &Replica<S>, dead: &Dead, seen: &VersionVector, end: &SyncEnd) -> bool {
+    let Dead { key, dot, .. } = dead;
+    let mut keeps = false;
+    // A lifetime is kept only for the members that it hides, and pruning removes those first.
+    if dot.is_in(&end.reclaimed) && !replica.store().may_hide_others(key) {
+        let by = Reclaimer::Answerer(seen, end);
+        replica.store().entries(key, &mut |entry| {
+            keeps |= entry.dot == *dot && replica.keeps(key, &entry, replica.time(), by);
+        });
+    }
+    keeps
 }
 
 /// Does [`Store::growth`] for `keys` of a responder that has `seen`.

@@ -200,6 +200,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "true",
     },
     Mutant {
+        name: "19: members that are kept alive count as room",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "&& !is_kept(dead)",
+        wrong: "&& (true || !is_kept(dead))",
+    },
+    Mutant {
         name: "19: a hold outlasts the shortage",
         seeds: 0,
         file: "node/hold/shortage.rs",
