@@ -38,7 +38,7 @@ pub(super) struct Join {
     /// `seen` of this table at the request.
     asked: VersionVector,
     /// The dots that the chunks have named as reclaimed.
-    reclaimed: Dots,
+    pub(super) reclaimed: Dots,
     /// True if a reclaimed member was sent, and is not alive here.
     pub(super) has_refused: bool,
     /// True if an entry was new. Every response brings those again that were removed ahead.
@@ -90,7 +90,8 @@ impl Join {
 
     /// Returns the survey that takes the place of this join, and has the pieces that wait.
     pub(super) fn survey<S: Store>(&self, replica: &Replica<S>) -> Survey {
-        let mut survey = Survey::after(self.horizon.clone(), self.has_merged);
+        let mut survey =
+            Survey::after(self.horizon.clone(), self.reclaimed.clone(), self.has_merged);
         for waiting in &self.waiting {
             if let Piece::Keys(keys, seen) = &waiting.piece {
                 survey.on_keys(replica, keys, seen);

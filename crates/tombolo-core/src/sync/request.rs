@@ -325,8 +325,9 @@ impl Syncs {
         let Sink::Join(join) = sink else { return };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
+        let known = (&*seen, &join.reclaimed);
         if chunk.entries() > 0
-            && !join.growth.allows(replica, (chunk, later), seen, memory, is_admitted)
+            && !join.growth.allows(replica, (chunk, later), known, memory, is_admitted)
         {
             *sink = Sink::Survey(join.survey(replica));
         }

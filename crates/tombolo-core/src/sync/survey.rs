@@ -5,7 +5,7 @@
 
 use super::join;
 use super::removals::{Dead, Removals};
-use crate::clock::{Dots, VersionVector};
+use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
 use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
@@ -68,7 +68,7 @@ impl Growth {
         &mut self,
         replica: &Replica<S>,
         (chunk, later): (&Chunk, u64),
-        seen: &VersionVector,
+        (seen, reclaimed): (&VersionVector, &Dots),
         memory: MemoryUse,
         is_admitted: bool,
     ) -> bool {
@@ -83,8 +83,10 @@ impl Growth {
         }
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
-        let of_chunk =
-            growth(replica, &chunk.keys, seen, &mut |_, bytes| structure += bytes) + structure;
+        let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
+        let of_records =
+            growth(replica, &chunk.keys, seen, &stays, &mut |_, bytes| structure += bytes);
+        let of_chunk = of_records + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
         if is_admitted {
@@ -117,8 +119,10 @@ pub(super) struct Survey {
     /// measured as if it were the only one, so only the first of a collection counts. None does if
     /// the collection has dead members, whose room the new ones may take.
     structures: BTreeMap<u64, i64>,
-    /// The events of the keys that the response has new entries for. They must stay until these
-    /// arrive.
+    /// The dots that the chunks have named as reclaimed. No new entry replaces them.
+    reclaimed: Dots,
+    /// The other events of the keys that the response has new entries for. They must stay until
+    /// these arrive.
     spared: Dots,
     /// The lifetimes that hide members of collections which gain new ones. A dead one counts as
     /// freeing nothing: it may have to stay until the end, and the new members may need its tree.
@@ -144,9 +148,9 @@ enum Pass {
 }
 
 impl Survey {
-    /// Continues a join whose response reflects `horizon`.
-    pub(super) fn after(horizon: VersionVector, has_merged: bool) -> Survey {
-        Survey { horizon, has_merged, ..Survey::default() }
+    /// Continues a join whose response reflects `horizon`, and has named dots as `reclaimed`.
+    pub(super) fn after(horizon: VersionVector, reclaimed: Dots, has_merged: bool) -> Survey {
+        Survey { horizon, reclaimed, has_merged, ..Survey::default() }
     }
 
     pub(super) fn on_chunk<S: Store>(
@@ -157,6 +161,7 @@ impl Survey {
     ) {
         self.horizon.join(&chunk.seen_since);
         self.horizon.join(&chunk.ahead);
+        unite(&mut self.reclaimed, &chunk.reclaimed);
         self.on_keys(replica, &chunk.keys, seen);
     }
 
@@ -168,7 +173,8 @@ impl Survey {
     ) {
         self.present.get_or_insert_with(|| replica.origins().all_live());
         let mut of_structures = 0;
-        let of_records = growth(replica, keys, seen, &mut |key, bytes| {
+        let stays = |dot: Dot| dot.is_in(&self.reclaimed);
+        let of_records = growth(replica, keys, seen, &stays, &mut |key, bytes| {
             if bytes > 0 {
                 self.structures.entry(xxh3_64(key)).or_insert_with(|| {
                     of_structures += bytes;
@@ -180,7 +186,9 @@ impl Survey {
         self.freed_late = (self.freed_late - of_records - of_structures).max(0);
         for found in keys {
             replica.store().entries(&found.key, &mut |entry| {
-                self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+                if !stays(entry.dot) {
+                    self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
+                }
             });
             let lifetime = replica.store().lifetime_of(&found.key);
             let hiding = lifetime.filter(|key| replica.store().hides_members(key, replica.time()));
@@ -261,7 +269,7 @@ impl Survey {
 fn keeps<S: Store>(replica: &Replica<S>, dead: &Dead, seen: &VersionVector, end: &SyncEnd) -> bool {
     let Dead { key, dot, .. } = dead;
     let mut keeps = false;
-    // A lifetime is kept only for the members that it hides, and pruning removes those first.
+    // A lifetime is kept for the members that it hides, which pruning may remove before it.
     if dot.is_in(&end.reclaimed) && !replica.store().may_hide_others(key) {
         let by = Reclaimer::Answerer(seen, end);
         replica.store().entries(key, &mut |entry| {
@@ -271,14 +279,17 @@ fn keeps<S: Store>(replica: &Replica<S>, dead: &Dead, seen: &VersionVector, end:
     keeps
 }
 
-/// Does [`Store::growth`] for `keys` of a responder that has `seen`.
+/// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not
+/// replaced.
 fn growth<S: Store>(
     replica: &Replica<S>,
     keys: &[ChunkKey],
     seen: &VersionVector,
+    stays: &dyn Fn(Dot) -> bool,
     structure: &mut dyn FnMut(&[u8], i64),
 ) -> i64 {
-    let changes: Vec<_> = keys.iter().filter_map(|found| change_by(replica, found, seen)).collect();
+    let changes: Vec<_> =
+        keys.iter().filter_map(|found| change_by(replica, found, seen, stays)).collect();
     replica.store().growth(&changes, structure)
 }
 
@@ -288,6 +299,7 @@ fn change_by<'a, S: Store>(
     replica: &Replica<S>,
     found: &'a ChunkKey,
     seen: &VersionVector,
+    stays: &dyn Fn(Dot) -> bool,
 ) -> Option<Replacement<'a>> {
     let origins = replica.origins();
     let is_new =
@@ -301,7 +313,47 @@ fn change_by<'a, S: Store>(
     replica.store().entries(&found.key, &mut |EntryRef { dot, .. }| {
         let may_go = seen.covers(dot) || replica.remembers_deletes();
         let comes_again = new.iter().any(|entry| entry.dot == dot);
-        gone.extend((may_go && !found.lists(dot) || comes_again).then_some(dot));
+        gone.extend((may_go && !found.lists(dot) && !stays(dot) || comes_again).then_some(dot));
     });
     Some(Replacement { key: &found.key, gone, new })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::entry::Mark;
+    use crate::id::Incarnation;
+    use crate::{BTreeStore, Stamp};
+
+    #[test]
+    fn a_new_entry_does_not_take_the_room_of_a_reclaimed_one() {
+        let origin = Incarnation(2);
+        let [old, new] = [1, 2].map(|seq| Entry {
+            dot: Dot { origin, seq },
+            stamp: Stamp(seq),
+            mark: Mark::default(),
+            expires: None,
+            value: Some([7; 1_000].into()),
+        });
+        let declaration = Declaration::database(Consistency::Ordered);
+        let store = BTreeStore::default();
+        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
+        replica.merge(b"k", &[], Some(old.as_ref()), false);
+        let found = ChunkKey { key: (*b"k").into(), others: Vec::new(), entries: [new].into() };
+        let seen = [(origin, 2)].into_iter().collect();
+        let memory = MemoryUse { used: 1_000, limit: 1_000, may_hold: true };
+        for is_reclaimed in [false, true] {
+            let mut chunk = Chunk { keys: vec![found.clone()], ..Chunk::default() };
+            chunk.reclaimed.extend(is_reclaimed.then(|| (origin, [1].into_iter().collect())));
+            let known = (&seen, &Dots::new());
+            let fits = Growth::default().allows(&replica, (&chunk, 0), known, memory, false);
+            assert_eq!(fits, !is_reclaimed);
+            let mut survey = Survey::default();
+            survey.on_chunk(&replica, &chunk, &seen);
+            assert_eq!(survey.need(&replica, &seen).bytes >= 1_000, is_reclaimed);
+            // Only pruning can make that room.
+            assert_eq!(old.dot.is_in(&survey.spared), !is_reclaimed);
+        }
+    }
 }

@@ -207,6 +207,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "&& (true || !is_kept(dead))",
     },
     Mutant {
+        name: "19: a new entry takes the room of a reclaimed one",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "&& !stays(dot)",
+        wrong: "&& (true || !stays(dot))",
+    },
+    Mutant {
         name: "19: a hold outlasts the shortage",
         seeds: 0,
         file: "node/hold/shortage.rs",
