@@ -62,7 +62,7 @@ pub struct KeyChange {
     /// True if the key holds several differing values. The table's policy picks the visible value,
     /// and must be called when the change is read, outside of every lock.
     pub contested: bool,
-    /// True for the expiry of a field that an earlier change has [announced](Feed::tell_expiries).
+    /// True for the expiry of a field that an earlier change has announced.
     pub is_announced: bool,
 }
 
