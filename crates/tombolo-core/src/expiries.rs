@@ -30,6 +30,8 @@ pub struct Expiries {
     waiting: BTreeMap<Item, bool>,
     /// The waiting fields for which no announcement was tried, each after the key of its hash.
     fields: BTreeSet<(Box<[u8]>, Item)>,
+    /// The time up to which fields may have been announced.
+    announced_until: Millis,
     /// Returns the key of the hash whose field a record holds.
     hash_of: fn(&[u8]) -> Option<&[u8]>,
     /// The values that were told as expired, and that no sweep has removed yet.
@@ -47,6 +49,7 @@ impl Expiries {
         Expiries {
             waiting: BTreeMap::new(),
             fields: BTreeSet::new(),
+            announced_until: Millis(0),
             hash_of: |record| S::is_field(record).then(|| S::key_of(record)),
             told: BTreeSet::new(),
             bytes: 0,
@@ -131,7 +134,17 @@ impl Expiries {
             self.unlist_field(&item);
             self.waiting.insert(item, announcement.is_some());
         }
+        self.announced_until = self.announced_until.max(now);
         announcement
+    }
+
+    /// Lists the announced fields again that are back, because the time was set back to `now`.
+    fn relist_fields(&mut self, now: Millis) {
+        let after = |at: Millis| (at.plus(1), Box::default());
+        let back = after(now)..after(core::mem::replace(&mut self.announced_until, now));
+        let announced = self.waiting.range(back).filter(|(_, is_announced)| **is_announced);
+        let items: Vec<Item> = announced.map(|(item, _)| item.clone()).collect();
+        items.into_iter().for_each(|item| self.add_waiting(item));
     }
 
     fn leave_out(&mut self, at: Millis) {
@@ -169,8 +182,12 @@ impl Expiries {
         Some((item.1, false))
     }
 
-    /// Does one step of the walk, if one is due. Returns true if more steps follow.
+    /// Adds what the index lacks at `now`, with at most one step of the walk. Returns true if more
+    /// steps follow.
     pub fn refill(&mut self, store: &impl Store, now: Millis) -> bool {
+        if now < self.announced_until {
+            self.relist_fields(now);
+        }
         if self.walk.is_none() && self.bytes < LIMIT / 2 {
             let is_near = self.left_out.take_if(|first| *first <= now.plus(NOTICE)).is_some();
             self.walk = is_near.then_some(Cursor::START);
@@ -182,5 +199,26 @@ impl Expiries {
             }
         });
         self.walk.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BTreeStore;
+
+    /// A client may have cached the field while it was back.
+    #[test]
+    fn a_field_is_announced_again_if_the_time_goes_back_before_it_is_told() {
+        let mut all = Expiries { hash_of: |it| it.get(..1), ..Expiries::new::<BTreeStore>() };
+        all.insert(Millis(10), b"ha", Millis(0));
+        all.insert(Millis(20), b"hb", Millis(0));
+        for (earliest, announced) in [(0, Some(2)), (20, None), (19, Some(1))] {
+            all.refill(&BTreeStore::default(), Millis(earliest));
+            assert_eq!(all.announce_fields(b"h", Millis(20), |due| Some(due.len())), announced);
+        }
+        all.remove(Millis(10), b"ha");
+        all.remove(Millis(20), b"hb");
+        assert_eq!(all.bytes, 0);
     }
 }

@@ -286,6 +286,13 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "self.waiting.insert(item, false);",
     },
     Mutant {
+        name: "watch: a field that was back is not announced again",
+        seeds: 0,
+        file: "expiries.rs",
+        right: "now < self.announced_until",
+        wrong: "false",
+    },
+    Mutant {
         name: "watch: fields that arrive expired are announced one by one",
         seeds: 0,
         file: "feed.rs",
