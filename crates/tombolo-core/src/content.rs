@@ -282,15 +282,11 @@ impl<S: Store> Content<S> {
     /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
         self.prepare_reclaim(key, time);
-        let replica = &self.replica;
-        let mut keeps = None;
-        replica.store().entries(key, &mut |entry| {
-            keeps = keeps.or((entry.dot == dot).then(|| replica.keeps(key, &entry, time, by)));
-        });
+        let keeps = self.replica.keeps_held(key, dot, time, by);
         match keeps {
             Some(true) if matches!(by, Reclaimer::Unknown) => self.note_kept(Kept::OffersAndAsks),
             Some(true) => self.note_kept(Kept::Offers),
-            None if replica.origins().refuses(dot) => {}
+            None if self.replica.origins().refuses(dot) => {}
             Some(false) | None => {
                 self.replica.reclaim(key, dot);
                 self.follow(key);

@@ -62,6 +62,15 @@ impl<S: Store> Replica<S> {
         showing.is_some_and(|(lifetime, birth)| by.is_covered(entry, lifetime, birth))
     }
 
+    /// Does [`Replica::keeps`] for the event `dot`. Returns `None` if `key` does not hold it.
+    pub fn keeps_held(&self, key: &[u8], dot: Dot, at: Millis, by: Reclaimer<'_>) -> Option<bool> {
+        let mut keeps = None;
+        self.store.entries(key, &mut |entry| {
+            keeps = keeps.or((entry.dot == dot).then(|| self.keeps(key, &entry, at, by)));
+        });
+        keeps
+    }
+
     /// Removes the event `dot` of `key`, which need not have arrived, and notes it as reclaimed.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot) {
         self.merge(key, &[dot], None, false);

@@ -11,7 +11,7 @@ use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::replica::{Reclaimer, Replica};
 use crate::store::{Replacement, Store};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec;
 use alloc::vec::Vec;
 use xxhash_rust::xxh3::xxh3_64;
@@ -124,9 +124,6 @@ pub(super) struct Survey {
     /// The other events of the keys that the response has new entries for. They must stay until
     /// these arrive.
     spared: Dots,
-    /// The lifetimes that hide members of collections which gain new ones. A dead one counts as
-    /// freeing nothing: it may have to stay until the end, and the new members may need its tree.
-    uncounted: Dots,
     /// The dots that were live at the first chunk. All others stay too: another peer may have
     /// brought them after the chunk of their key.
     present: Option<Dots>,
@@ -190,12 +187,6 @@ impl Survey {
                     self.spared.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
                 }
             });
-            let lifetime = replica.store().lifetime_of(&found.key);
-            let hiding = lifetime.filter(|key| replica.store().hides_members(key, replica.time()));
-            let Some(lifetime) = hiding else { continue };
-            replica.store().entries(&lifetime, &mut |entry| {
-                self.uncounted.entry(entry.dot.origin).or_default().insert(entry.dot.seq);
-            });
         }
     }
 
@@ -230,13 +221,7 @@ impl Survey {
         let is_late = |dead: &Dead| present.is_some_and(|dots| !dead.dot.is_in(dots));
         let found = found.iter().filter(|dead| !dead.dot.is_in(&self.spared) && !is_late(dead));
         if self.pass == Pass::Counting {
-            let removal = |dead| {
-                let Dead { key, dot, .. }: &Dead = dead;
-                Replacement { key, gone: vec![*dot], new: Vec::new() }
-            };
-            let is_kept = |dead: &Dead| keeps(content.replica(), dead, seen, removals.end());
-            let counted = found.filter(|dead| !dead.dot.is_in(&self.uncounted) && !is_kept(dead));
-            let removals: Vec<_> = counted.map(removal).collect();
+            let removals = prunable(content.replica(), found, seen, removals.end());
             let saved = &mut |key: &[u8], _| _ = self.structures.remove(&xxh3_64(key));
             self.bytes += content.replica().store().growth(&removals, saved);
             return true;
@@ -265,18 +250,29 @@ impl Survey {
     }
 }
 
-/// Returns true for a member that the responder has reclaimed, and that is alive here (rule 18).
-fn keeps<S: Store>(replica: &Replica<S>, dead: &Dead, seen: &VersionVector, end: &SyncEnd) -> bool {
-    let Dead { key, dot, .. } = dead;
-    let mut keeps = false;
-    // A lifetime is kept for the members that it hides, which pruning may remove before it.
-    if dot.is_in(&end.reclaimed) && !replica.store().may_hide_others(key) {
-        let by = Reclaimer::Answerer(seen, end);
-        replica.store().entries(key, &mut |entry| {
-            keeps |= entry.dot == *dot && replica.keeps(key, &entry, replica.time(), by);
-        });
-    }
-    keeps
+/// Returns the removals that pruning may make among `found`.
+///
+/// A lifetime goes only after its members, so it counts if some of them do. If others stay, the
+/// survey after the pruning finds it alone.
+fn prunable<'a, S: Store>(
+    replica: &Replica<S>,
+    found: impl Iterator<Item = &'a Dead>,
+    seen: &VersionVector,
+    end: &SyncEnd,
+) -> Vec<Replacement<'a>> {
+    let store = replica.store();
+    let time = replica.time();
+    let by = Reclaimer::Answerer(seen, end);
+    let is_free = |Dead { key, dot, .. }: &Dead| {
+        let hides = store.may_hide_others(key) && store.hides_members(key, time);
+        let is_kept = || replica.keeps_held(key, *dot, time, by) == Some(true);
+        !(hides || dot.is_in(&end.reclaimed) && is_kept())
+    };
+    let judged: Vec<_> = found.map(|dead| (dead, is_free(dead))).collect();
+    let free = judged.iter().filter(|(_, is_free)| *is_free);
+    let shrinking: BTreeSet<_> = free.filter_map(|(it, _)| store.lifetime_of(&it.key)).collect();
+    let counted = judged.iter().filter(|(dead, is_free)| *is_free || shrinking.contains(&dead.key));
+    counted.map(|(it, _)| Replacement { key: &it.key, gone: vec![it.dot], new: vec![] }).collect()
 }
 
 /// Does [`Store::growth`] for `keys` of a responder that has `seen`. An event that `stays` is not

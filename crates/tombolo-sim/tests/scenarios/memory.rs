@@ -119,8 +119,27 @@ fn the_lifetimes_of_deleted_collections_make_room_too() {
         "limit 1 260 \n send 0 DEL k0 k1 \n wait 100
          short 0 \n send 0 SADD k2 a \n send 0 SADD k2 b \n send 0 SADD k3 a b
          records 0 4",
-        "records 1 4",
+        "joined 1 0 \n records 1 4",
     );
+}
+
+/// Node 1 adds members before it notices the split, and so does not repeat the lifetimes.
+#[test]
+fn the_lifetimes_of_collections_that_stay_make_no_room() {
+    let each = |command: &str| ["k0", "k1", "k2"].map(|key| command.replace('K', key)).join(" ; ");
+    let create = each("SADD K a ; PEXPIREAT K +9000");
+    let empty = each("SREM K a");
+    let add = each("SADD K b");
+    let value = "v".repeat(200);
+    let script = format!(
+        "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         send 0 {create} \n wait 60 \n cut 0 1 \n send 1 {add}
+         unlink 0 1 \n down 0 1 \n down 1 0 \n wait 60
+         send 0 {empty} \n wait 100 \n short 0 \n send 0 SET k3 {value} \n records 0 1
+         limit 1 460 \n heal 0 1 \n link 0 1 \n wait 200 \n held 1 0
+         limit 1 600 \n wait 200 \n joined 1 0 \n whole"
+    );
+    scenario(2, &script);
 }
 
 #[test]

@@ -55,8 +55,8 @@ pub(super) const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "18: a node drops what it has kept alive",
         seeds: 0,
-        file: "content.rs",
-        right: "replica.keeps(key, &entry, time, by)",
+        file: "replica/reclaiming.rs",
+        right: "self.keeps(key, &entry, at, by)",
         wrong: "false",
     },
     Mutant {
@@ -193,18 +193,25 @@ pub(super) const MUTANTS: &[Mutant] = &[
         wrong: "None",
     },
     Mutant {
-        name: "19: the dead lifetime of a growing collection counts as room",
+        name: "19: a dead lifetime counts as room although its members stay",
         seeds: 0,
         file: "sync/survey.rs",
-        right: "!dead.dot.is_in(&self.uncounted)",
-        wrong: "true",
+        right: "shrinking.contains(&dead.key)",
+        wrong: "store.may_hide_others(&dead.key)",
+    },
+    Mutant {
+        name: "19: the lifetime of a deleted collection frees nothing",
+        seeds: 0,
+        file: "sync/survey.rs",
+        right: "shrinking.contains(&dead.key)",
+        wrong: "false",
     },
     Mutant {
         name: "19: members that are kept alive count as room",
         seeds: 0,
         file: "sync/survey.rs",
-        right: "&& !is_kept(dead)",
-        wrong: "&& (true || !is_kept(dead))",
+        right: "&& is_kept()",
+        wrong: "&& false",
     },
     Mutant {
         name: "19: a new entry takes the room of a reclaimed one",
