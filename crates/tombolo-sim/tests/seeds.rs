@@ -261,3 +261,9 @@ fn the_faults_of_zonal_tables_stay_mended() {
         assert!(failure.is_none(), "{case}: {failure:?}");
     }
 }
+
+/// A member is reclaimed ahead of a response's walk, and replaced behind it.
+#[test]
+fn a_response_names_a_member_that_was_reclaimed_only_for_a_while() {
+    passes(15_209_223_201_128);
+}

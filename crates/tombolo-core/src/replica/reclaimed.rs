@@ -22,6 +22,8 @@ pub struct Reclaimed {
     shared: VersionVector,
     /// True if such a node may have any write that this node has now.
     is_disturbed: bool,
+    /// See [`Reclaimed::take_news`].
+    news: Dots,
 }
 
 impl Reclaimed {
@@ -62,8 +64,16 @@ impl Reclaimed {
         !self.fresh.is_empty() || !self.aging.is_empty()
     }
 
+    /// Returns the dots that this node has freed since the last call, also those that are live
+    /// again or dead by now.
+    pub(crate) fn take_news(&mut self) -> Dots {
+        mem::take(&mut self.news)
+    }
+
     pub(super) fn insert(&mut self, dot: Dot) {
-        self.fresh.entry(dot.origin).or_default().insert(dot.seq);
+        for dots in [&mut self.fresh, &mut self.news] {
+            dots.entry(dot.origin).or_default().insert(dot.seq);
+        }
     }
 
     pub(super) fn insert_all(&mut self, origin: Incarnation, dots: DotSet) {

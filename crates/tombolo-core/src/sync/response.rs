@@ -73,6 +73,24 @@ impl Responses {
         self.0.remove(&peer);
     }
 
+    /// Makes the end of each response name the newly reclaimed dots that were live at its capture.
+    ///
+    /// The walk may miss such a member, and the asker would take it for dead. That is so even if
+    /// the member is restored or replaced behind the walk.
+    pub fn note_reclaimed<S: Store>(&mut self, content: &mut Content<S>) {
+        let news = content.replica_mut().reclaimed_mut().take_news();
+        for Response { done, seen, .. } in self.0.values_mut().filter(|_| !news.is_empty()) {
+            for LiveSet { origin, live } in &done.live {
+                let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
+                // The asker would not refuse such a dot, which could then be live and reclaimed.
+                since.remove_range(seen.reach(*origin).saturating_add(1)..);
+                if !since.is_empty() {
+                    *done.reclaimed.entry(*origin).or_default() |= since;
+                }
+            }
+        }
+    }
+
     /// Begins the response to a request of `peer`: captures `seen` and the live dots in one step.
     /// An older response to the same peer is abandoned.
     ///
@@ -80,12 +98,14 @@ impl Responses {
     /// origins.
     pub fn begin<S: Store>(
         &mut self,
-        content: &Content<S>,
+        content: &mut Content<S>,
         peer: Incarnation,
         session: u64,
         ask: Ask,
     ) -> SyncBody {
         self.0.remove(&peer);
+        // Dots that were reclaimed before the capture concern only the older responses.
+        self.note_reclaimed(content);
         let replica = content.replica();
         let Ask { mut seen, rest, live_beyond, mut sums, reclaimed, purpose } = ask;
         if let Some(rest) = rest {
@@ -146,7 +166,7 @@ impl Responses {
     /// `chunk_bytes`.
     pub fn step<S: Store>(
         &mut self,
-        content: &Content<S>,
+        content: &mut Content<S>,
         peer: Incarnation,
         chunk_bytes: usize,
     ) -> Answered {
@@ -170,8 +190,9 @@ impl Responses {
         } else if response.purpose == Purpose::Join && !response.ahead.is_empty() {
             Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
         } else {
+            self.note_reclaimed(content);
             let response = self.0.remove(&peer).expect("it was there above");
-            return Answered::Send(response.session, response.end(content.replica()));
+            return Answered::Send(response.session, SyncBody::Done(response.done));
         };
         match chunk {
             Some(chunk) => Answered::Send(response.session, SyncBody::Chunk(chunk)),
@@ -181,19 +202,6 @@ impl Responses {
 }
 
 impl Response {
-    /// The last message. A member that was reclaimed ahead of the walk is in no chunk, and the
-    /// asker would take it for dead.
-    fn end<S: Store>(mut self, replica: &Replica<S>) -> SyncBody {
-        let reclaimed = replica.reclaimed().beyond(&self.done.reclaimed);
-        for LiveSet { origin, live } in &self.done.live {
-            let since = reclaimed.get(origin).map(|dots| dots & live);
-            if let Some(since) = since.filter(|dots| !dots.is_empty()) {
-                *self.done.reclaimed.entry(*origin).or_default() |= since;
-            }
-        }
-        SyncBody::Done(self.done)
-    }
-
     /// The next chunk of executed requests; `None` if no request is left to send.
     fn requests_chunk<S: Store>(&mut self, content: &Content<S>, most: usize) -> Option<Chunk> {
         let (requests, next) = content.executed().after(self.requests, most);
@@ -419,4 +427,90 @@ fn lacking<S: Store>(replica: &Replica<S>, asker: &Context) -> u64 {
             + asker.reclaimed.get(&origin).and_then(held).unwrap_or(0)
     };
     replica.origins().iter().map(count).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::Dot;
+    use crate::conflict::Conflicts;
+    use crate::declaration::{Consistency, Declaration, Epochs};
+    use crate::entry::Mark;
+    use crate::feed::Feed;
+    use crate::{BTreeStore, Stamp};
+
+    const DOT: Dot = Dot { origin: Incarnation(2), seq: 1 };
+    const ASKERS: [Incarnation; 2] = [Incarnation(3), Incarnation(4)];
+
+    fn member() -> Entry {
+        let value = Some([7].into());
+        Entry { dot: DOT, stamp: Stamp(1), mark: Mark::default(), expires: None, value }
+    }
+
+    fn reclaim(replica: &mut Replica<BTreeStore>) {
+        replica.reclaim(b"k", DOT);
+    }
+
+    fn restore(replica: &mut Replica<BTreeStore>) {
+        replica.restore(b"k", member().as_ref());
+    }
+
+    fn delete(replica: &mut Replica<BTreeStore>) {
+        replica.merge(b"k", &[DOT], None, false);
+    }
+
+    fn forget(replica: &mut Replica<BTreeStore>) {
+        let seen = replica.origins().seen_vector();
+        (0..2).for_each(|_| _ = replica.reclaimed_mut().rotate(seen.clone(), &seen, 0));
+    }
+
+    /// Answers two empty askers from a table with one member, which `changes` before the capture,
+    /// the walk and the end. Returns for each if the end names the member as reclaimed.
+    fn is_named(changes: [fn(&mut Replica<BTreeStore>); 3]) -> [bool; 2] {
+        let declaration = Declaration::database(Consistency::Ordered);
+        let store = BTreeStore::default();
+        let mut replica = Replica::new(Incarnation(1), store, &declaration, Epochs::default());
+        replica.merge(b"k", &[], Some(member().as_ref()), false);
+        replica.advance(DOT.origin, DOT.seq);
+        changes[0](&mut replica);
+        let mut content = Content::new(replica, Conflicts::new(0, &declaration), Feed::new(0));
+        let mut responses = Responses::default();
+        for peer in ASKERS {
+            let (seen, rest, live_beyond, sums, reclaimed) = Default::default();
+            let ask = Ask { seen, rest, live_beyond, sums, reclaimed, purpose: Purpose::Join };
+            responses.begin(&mut content, peer, 1, ask);
+        }
+        changes[1](content.replica_mut());
+        for peer in ASKERS {
+            while responses.0[&peer].next.is_some() {
+                assert_eq!(responses.step(&mut content, peer, 1), Answered::Walked);
+            }
+        }
+        changes[2](content.replica_mut());
+        ASKERS.map(|peer| match responses.step(&mut content, peer, 1) {
+            Answered::Send(_, SyncBody::Done(end)) => DOT.is_in(&end.reclaimed),
+            other => panic!("no chunk has the member: {other:?}"),
+        })
+    }
+
+    #[test]
+    fn a_member_that_the_walk_missed_counts_as_reclaimed_whatever_happens_to_it_next() {
+        for next in [|_: &mut _| (), restore, delete, forget] {
+            assert_eq!(is_named([|_| (), reclaim, next]), [true; 2]);
+        }
+    }
+
+    #[test]
+    fn a_member_beyond_a_gap_does_not_count_as_reclaimed() {
+        assert_eq!(is_named([|it| it.rewind(DOT.origin), reclaim, |_| ()]), [false; 2]);
+    }
+
+    #[test]
+    fn a_member_that_was_restored_before_the_capture_does_not_count_as_reclaimed() {
+        let before = |replica: &mut _| {
+            reclaim(replica);
+            restore(replica);
+        };
+        assert_eq!(is_named([before, delete, |_| ()]), [false; 2]);
+    }
 }

@@ -174,7 +174,7 @@ impl<S: Store> Table<S> {
     /// If the digest of the omitted origins differs here, the reply asks the asker to name more
     /// origins.
     pub fn answer(&mut self, peer: Incarnation, session: u64, ask: Ask) -> SyncBody {
-        self.responses.begin(&self.content, peer, session, ask)
+        self.responses.begin(&mut self.content, peer, session, ask)
     }
 
     /// Returns true if a response to `peer` is under way.
@@ -184,6 +184,6 @@ impl<S: Store> Table<S> {
 
     /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
     pub fn answer_step(&mut self, peer: Incarnation) -> Answered {
-        self.responses.step(&self.content, peer, self.limits.chunk_bytes)
+        self.responses.step(&mut self.content, peer, self.limits.chunk_bytes)
     }
 }

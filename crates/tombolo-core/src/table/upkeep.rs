@@ -132,6 +132,7 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
+        self.responses.note_reclaimed(&mut self.content);
         self.age_dots();
         if self.has_leases() {
             self.content.tick_leases(&self.all_stable());

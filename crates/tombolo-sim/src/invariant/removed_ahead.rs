@@ -4,9 +4,12 @@
 //!
 //! A sync carries `removed_ahead` together with `seen` (rule 4d), so the same holds for events that
 //! came by a sync.
+//!
+//! A reclaimed dot is refused too, and is not live. Otherwise it could be restored beside itself,
+//! or after its delete (rule 18).
 
 use super::{Checked, View};
-use tombolo_core::Dots;
+use tombolo_core::{Dot, Dots};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let mut ahead: Option<Dots> = None;
@@ -20,5 +23,10 @@ pub(super) fn check(view: &View<'_>) -> Checked {
             return Err(view.violation("removed ahead", text));
         }
     }
-    Ok(())
+    let admitted = view.process.look(view.table, |t| {
+        let is_admitted = |dot: &Dot| !t.origins().refuses(*dot) || t.origins().is_live(*dot);
+        Dot::each(&t.reclaimed().to_dots()).find(is_admitted)
+    });
+    let Some(dot) = admitted.flatten() else { return Ok(()) };
+    Err(view.violation("removed ahead", format!("{dot:?} is reclaimed, and is not kept out")))
 }

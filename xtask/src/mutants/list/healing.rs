@@ -82,10 +82,24 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "18: a member that is reclaimed during a walk is dead",
-        seeds: 5000,
+        seeds: 0,
         file: "sync/response.rs",
-        right: "since.filter(|dots| !dots.is_empty())",
-        wrong: "since.filter(|_| false)",
+        right: "!since.is_empty()",
+        wrong: "false",
+    },
+    Mutant {
+        name: "18: the end names a member that the asker does not claim",
+        seeds: 0,
+        file: "sync/response.rs",
+        right: "since.remove_range(seen.reach(*origin).saturating_add(1)..);",
+        wrong: "",
+    },
+    Mutant {
+        name: "18: a response names only what is reclaimed at its end",
+        seeds: 0,
+        file: "replica/reclaimed.rs",
+        right: "mem::take(&mut self.news)",
+        wrong: "self.to_dots()",
     },
     Mutant {
         name: "12: the leaders of a full cache wait for the merge",
