@@ -8,7 +8,13 @@ const PATIENCE: u64 = 2;
 
 /// The last contact with each other member.
 #[derive(Default)]
-pub(crate) struct Contacts(BTreeMap<Incarnation, Contact>);
+pub(crate) struct Contacts {
+    members: BTreeMap<Incarnation, Contact>,
+    /// The stable writes of an earlier round, and all that this node had then.
+    settling: (VersionVector, VersionVector),
+    /// See [`Attendance::settled`].
+    settled: VersionVector,
+}
 
 #[derive(Default)]
 struct Contact {
@@ -39,6 +45,8 @@ pub(crate) struct Attendance {
     /// Writes that this node had, with all of its own before them, when it last heard that every
     /// present member has them too.
     pub(crate) confirmed: VersionVector,
+    /// Writes that every member has, with all that any member wrote before it had them.
+    pub(crate) settled: VersionVector,
 }
 
 impl Contacts {
@@ -49,13 +57,13 @@ impl Contacts {
         now: Millis,
         round: u64,
     ) -> Attendance {
-        self.0.retain(|member, _| table.members().contains(member));
+        self.members.retain(|member, _| table.members().contains(member));
         let mut present = BTreeSet::from([table.me()]);
         let mut confirmed = table.seen();
         let mut last_contact = None;
         for member in table.members().iter().copied() {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
-            let contact = self.0.entry(member).or_insert_with(first);
+            let contact = self.members.entry(member).or_insert_with(first);
             contact.update(table, member, now);
             if contact.has_confirmed && now.since(contact.time) < PATIENCE * round {
                 present.insert(member);
@@ -67,7 +75,12 @@ impl Contacts {
             }
         }
         let absence = last_contact.map(|time| Absence { since: time.plus(round), present });
-        Attendance { absence, confirmed }
+        // Once a write is stable, this node has all that the members wrote without it (rule 6).
+        let stable = table.all_stable();
+        if stable.includes(&self.settling.1) {
+            self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
+        }
+        Attendance { absence, confirmed, settled: self.settled.clone() }
     }
 }
 

@@ -191,13 +191,15 @@ impl Visit<'_, '_, '_> {
         let since = waited.map_or_else(|| Arc::clone(&knowledge.seen), |wait| wait.since);
         let name = record.to_bytes();
         let is_stable = knowledge.is_stable(&name);
-        let is_settled = is_whole && is_stable && knowledge.stable.includes(&since);
+        let is_spare = is_whole
+            && self.has_served(&name, bytes.is_some())
+            && knowledge.stable.includes(&since);
         // An expiry that every member has takes effect there by itself.
         let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
         let may_go = is_clear
             && is_leaving
             && (deadline.is_some() || is_whole && !knowledge.may_await_members(&name));
-        if may_go && (is_settled || !self.waits(is_needed, bytes.is_some())) {
+        if may_go && (is_spare || !self.waits(is_needed, bytes.is_some())) {
             self.transaction.free_part(record, deadline)?;
         } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
             self.waiting.bytes += bytes;
@@ -224,18 +226,21 @@ impl Visit<'_, '_, '_> {
             is_clear = false;
             let name = part.to_bytes();
             let shown = self.transaction.record(&name, |entry| Some(part.is_reset(entry?.value?)));
-            let is_stable = knowledge.is_stable(&name);
             let is_reset = shown == Some(true);
             let stays = match shown {
                 _ if !fits && self.is_racing(part) => true,
-                Some(true) => !is_stable && self.waits(is_written_elsewhere(part, knowledge), fits),
+                Some(true) => {
+                    !self.has_served(&name, fits)
+                        && self.waits(is_written_elsewhere(part, knowledge), fits)
+                }
                 // No delete reaches a field whose own expiry has passed. The core removes it.
                 None if knowledge.is_level_15 => true,
                 // A hidden sum shows again if its writer has extended it, and then needs its reset.
-                _ if !is_stable && knowledge.reset(&name).is_some() => {
+                _ if knowledge.reset(&name).is_some() && !self.has_served(&name, fits) => {
                     self.waits(is_known || is_written_elsewhere(part, knowledge), fits)
                 }
                 Some(false) => {
+                    let is_stable = knowledge.is_stable(&name);
                     has_expired && (!is_stable || is_end_awaited) && self.waits(is_known, fits)
                 }
                 None => false,
@@ -246,6 +251,15 @@ impl Visit<'_, '_, '_> {
             }
         }
         Ok(is_clear)
+    }
+
+    /// Returns true if no member needs the reset or lifetime in `record` any more.
+    ///
+    /// A member may get it before the writes of a third node that it hides, which would then show
+    /// until their successors arrive. So a stable record that `fits` waits until it is settled.
+    fn has_served(&self, record: &[u8], fits: bool) -> bool {
+        let knowledge = self.knowledge;
+        knowledge.is_stable(record) && (!fits || knowledge.covers(&knowledge.settled, record))
     }
 
     /// Returns true if `part` has a reset, and an increment from a present member may be on its way

@@ -48,6 +48,8 @@ pub(crate) struct Knowledge<'k> {
     pub(crate) seen: Arc<VersionVector>,
     /// The writes that every member of the cluster has.
     pub(crate) stable: VersionVector,
+    /// See [`Attendance::settled`].
+    pub(crate) settled: VersionVector,
     pub(crate) absence: Option<Absence>,
     /// The writes that every member has, except the absent ones. It lags by a few rounds.
     pub(crate) confirmed: VersionVector,
@@ -68,6 +70,8 @@ impl<'k> Knowledge<'k> {
     ) -> Knowledge<'k> {
         let seen = Arc::new(table.seen());
         let stable = table.all_stable();
+        // A table at rest need not wait for a round. Nor does a strict one, which has no members.
+        let settled = if stable.includes(&seen) { &stable } else { &attendance.settled }.clone();
         let limits = table.limits();
         let absence = attendance.absence.clone();
         // The offer of a peer that has kept members comes before it confirms their reclaiming.
@@ -81,6 +85,7 @@ impl<'k> Knowledge<'k> {
             limits,
             seen,
             stable,
+            settled,
             absence,
             confirmed: attendance.confirmed.clone(),
             has_far_peers: table.has_far_peers(),

@@ -267,3 +267,9 @@ fn the_faults_of_zonal_tables_stay_mended() {
 fn a_response_names_a_member_that_was_reclaimed_only_for_a_while() {
     passes(15_209_223_201_128);
 }
+
+/// One site deletes the count of a second, whose increments have not reached the third.
+#[test]
+fn a_reset_stays_until_every_member_has_the_increments_that_it_cancels() {
+    passes(65_904_650_761_456);
+}

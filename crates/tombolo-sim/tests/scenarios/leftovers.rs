@@ -463,3 +463,39 @@ fn a_full_budget_keeps_a_reset_while_an_increment_may_be_on_its_way() {
         with_an_increment_on_its_way(&format!("crash 2 \n wait {pause}"), 30, "");
     }
 }
+
+/// Site 1 deletes the count of site 2. Site 0 gets the delete first, and cannot ask for a sync.
+#[test]
+fn a_deleted_count_does_not_show_while_its_increments_arrive() {
+    scenario(
+        3,
+        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         hold 2 0 ops 200 \n hold 2 0 messages 200 \n hold 0 1 messages 200
+         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n rest \n send 1 DEL k0 \n wait 120
+         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0 \n whole",
+    );
+}
+
+#[test]
+fn a_reset_goes_although_the_latest_write_is_never_stable() {
+    let writes = "send 0 SET k1 a \n send 1 SET k2 a \n wait 10 \n".repeat(20);
+    let script = format!(
+        "database consistency=zonal \n sites 2 \n start all \n wait 60 \n link all \n wait 300
+         send 1 INCRBY k0 1 \n rest \n send 0 DEL k0 \n {writes} records 0 2 \n whole"
+    );
+    scenario(2, &script);
+}
+
+/// Site 1 never finds the member of site 2, which has come and gone between two of its rounds.
+#[test]
+fn an_expired_key_does_not_show_while_a_member_and_its_removal_arrive() {
+    scenario(
+        3,
+        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         hold 2 0 ops 400 \n hold 2 0 messages 400 \n hold 0 1 messages 400
+         hold 1 2 ops 100 \n hold 2 1 ops 100 \n hold 1 2 messages 100 \n hold 2 1 messages 100
+         send 2 SADD k0 m \n send 2 SREM k0 m
+         send 1 SADD k0 a ; PEXPIREAT k0 +20 \n send 1 SREM k0 a \n wait 200
+         hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0 \n whole",
+    );
+}
