@@ -253,7 +253,7 @@ impl Visit<'_, '_, '_> {
         Ok(is_clear)
     }
 
-    /// Returns true if no member needs the reset or lifetime in `record` any more.
+    /// Returns true if the reset or lifetime in `record` has waited long enough.
     ///
     /// A member may get it before the writes of a third node that it hides, which would then show
     /// until their successors arrive. So a stable record that `fits` waits until it is settled.

@@ -28,7 +28,7 @@ struct Response {
     asker: Context,
     /// `seen` of this table at the capture.
     seen: VersionVector,
-    /// The final `Done` message, prepared at the capture.
+    /// The final `Done` message, prepared at the capture. Only its reclaimed dots grow later.
     done: SyncEnd,
     /// The start of the next step of the walk; none when the walk is over.
     next: Option<Cursor>,
@@ -82,7 +82,7 @@ impl Responses {
         for Response { done, seen, .. } in self.0.values_mut().filter(|_| !news.is_empty()) {
             for LiveSet { origin, live } in &done.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // The asker would not refuse such a dot, which could then be live and reclaimed.
+                // The asker admits a dot beyond `seen`, which would then be live and reclaimed.
                 since.remove_range(seen.reach(*origin).saturating_add(1)..);
                 if !since.is_empty() {
                     *done.reclaimed.entry(*origin).or_default() |= since;

@@ -132,6 +132,7 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
+        // Also without an open response, so that the newly reclaimed dots do not pile up.
         self.responses.note_reclaimed(&mut self.content);
         self.age_dots();
         if self.has_leases() {

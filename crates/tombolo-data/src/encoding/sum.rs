@@ -3,7 +3,8 @@
 //! A counter's value is the value that was set last, plus the sums of all nodes that have been
 //! leader. Only its own writer extends a sum. Setting or deleting the counter writes a reset into
 //! each visible sum of another writer, and only later increments of that sum still count. After a
-//! reset the writer starts a new sum. So a reset can be dropped once every member has it.
+//! reset the writer starts a new sum. So a reset can be dropped once every member has it, and
+//! the increments that it cancels.
 //!
 //! The sums of processes that have ended are [sealed and folded](crate::folding) into one.
 
