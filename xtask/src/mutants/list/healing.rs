@@ -82,7 +82,7 @@ pub(super) const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "18: a member that is reclaimed during a walk is dead",
-        seeds: 0,
+        seeds: 5000,
         file: "sync/response.rs",
         right: "!since.is_empty()",
         wrong: "false",
