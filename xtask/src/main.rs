@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
-  tidy       check sizes, wording, dependencies between crates, and the order of modules
+  tidy       check function lengths, links, dependencies between crates, and the order of modules
   simulate   run the core through random faults, or replay one seed with its trace
              with --nodes: the same for whole nodes, with their sockets and disks
   mutants    break the rules one at a time, and check that the simulator notices

@@ -4,8 +4,8 @@
 //! fast and short. [`source::code_of`] removes comments and literals first.
 
 mod arrows;
+mod assignments;
 mod futures;
-mod habits;
 mod imports;
 mod layers;
 mod limits;
@@ -71,7 +71,7 @@ pub fn run() -> Result<ExitCode> {
         if file.path.ends_with(".rs") {
             let code = source::code_of(&file.text);
             violations.extend(limits::check(file, &code));
-            violations.extend(habits::check(file, &code));
+            violations.extend(assignments::check(file, &code));
             violations.extend(words::check_rust(file, &code));
             violations.extend(purity::check(file, &code));
             violations.extend(saving::check(file, &code));

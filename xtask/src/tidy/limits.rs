@@ -1,11 +1,10 @@
-//! Size limits for files, functions and lines.
+//! Limits on the length of functions and the width of lines.
+//!
+//! A reader should see a whole function at once, without scrolling in either direction. Files have
+//! no limit: `STYLE.md` asks for one file for each topic, however long the topic is.
 
 use crate::tidy::{File, Violation, source};
 
-/// Limit of lines in a file. The target is 400.
-const FILE: usize = 600;
-/// Limit of lines in a `lib.rs`, which should only describe a crate and compose its modules.
-const LIB: usize = 120;
 /// Limit of lines in a function, so that it fits on one screen.
 const FUNCTION: usize = 70;
 /// Limit of characters in a line. rustfmt enforces it for code, but not for comments and strings.
@@ -13,24 +12,9 @@ const LINE: usize = 100;
 
 /// Checks the sizes in a Rust file. `code` is the text without comments and literals.
 pub fn check(file: &File, code: &str) -> Vec<Violation> {
-    let mut violations = Vec::from_iter(file_length(file));
-    violations.extend(function_lengths(&file.path, code));
+    let mut violations = function_lengths(&file.path, code);
     violations.extend(line_widths(file));
     violations
-}
-
-fn file_length(file: &File) -> Option<Violation> {
-    let is_lib = file.path.ends_with("src/lib.rs");
-    let (limit, remedy) = if is_lib {
-        (LIB, "Move the work into modules")
-    } else {
-        (FILE, "Split it by what its parts are about, or move its tests to a file of their own")
-    };
-    let lines = file.text.lines().count();
-    (lines > limit).then(|| {
-        let message = format!("the file has {lines} lines, the limit is {limit}");
-        Violation::new(&file.path, limit + 1, message, remedy)
-    })
 }
 
 fn function_lengths(path: &str, code: &str) -> Vec<Violation> {
@@ -64,26 +48,6 @@ mod tests {
         let file = File { path: path.to_owned(), text: text.to_owned() };
         let violations = check(&file, &source::code_of(text));
         violations.iter().map(Violation::to_string).collect()
-    }
-
-    #[test]
-    fn a_file_has_at_most_600_lines() {
-        assert_eq!(check_file("a.rs", &"\n".repeat(600)), [""; 0]);
-        assert_eq!(
-            check_file("a.rs", &"\n".repeat(601)),
-            ["a.rs:601: the file has 601 lines, the limit is 600. Split it by what its parts \
-              are about, or move its tests to a file of their own."]
-        );
-    }
-
-    #[test]
-    fn a_lib_has_at_most_120_lines() {
-        assert_eq!(check_file("crates/a/src/lib.rs", &"\n".repeat(120)), [""; 0]);
-        assert_eq!(
-            check_file("crates/a/src/lib.rs", &"\n".repeat(121)),
-            ["crates/a/src/lib.rs:121: the file has 121 lines, the limit is 120. \
-              Move the work into modules."]
-        );
     }
 
     #[test]
