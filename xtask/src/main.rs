@@ -13,9 +13,11 @@ usage: cargo xtask COMMAND
   tidy       check function lengths, links, dependencies between crates, and the order of modules
   simulate   run the core through random faults, or replay one seed with its trace
              with --nodes: the same for whole nodes, with their sockets and disks
-  mutants    break the rules one at a time, and check that the simulator notices
-             with --nodes: the same for the library, Raft and the server
-             with --list: print their names; a part of a name chooses mutants";
+  mutants    check that each oracle of the simulator detects a deliberate bug
+             NAME...: only these mutants or oracles
+             with --nodes: the same for the simulator of whole nodes
+             with --seeds N: give up on a mutant after N seeds
+             with --list: check that the mutants match the source, and print their names";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -175,8 +175,9 @@ impl Totals {
         report.actions.iter().for_each(|(it, n)| *self.sums.actions.entry(*it).or_default() += n);
         report.sights.iter().for_each(|(it, n)| *self.sums.sights.entry(*it).or_default() += n);
         let Some(failure) = report.failure else { return };
-        // A long run may be ended before its summary.
-        println!("seed {seed} fails: {}: {:.200}", failure.promise.text(), failure.text);
+        // A long run may be ended before its summary. `cargo xtask mutants` parses this line.
+        let Failure { promise, text, .. } = &failure;
+        println!("seed {seed} fails: {promise:?}: {}: {text:.200}", promise.text());
         self.failed.insert(seed, failure);
     }
 

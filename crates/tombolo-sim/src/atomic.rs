@@ -3,7 +3,7 @@
 
 use crate::requests::{ReceivedRequest, RequestState, UnansweredRequest};
 use crate::sight::Sight;
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
@@ -191,14 +191,14 @@ impl World {
             if !carried || !lost && told.as_ref() != answers.next() {
                 let slots = vec![self.procs[process].slot];
                 let text = format!("{id:?} is said to be done by {dot:?}, which did not");
-                let invariant = "an atomic operation is done once or reported";
+                let invariant = Invariant::HonestReplies;
                 self.found.get_or_insert(Violation { invariant, slots, text });
             }
         }
         if asked.process == process && asked.reply.replace(reply).is_some() {
             let slots = vec![self.procs[process].slot];
             let text = format!("{id:?} on {table:?} was answered twice");
-            let invariant = "an atomic operation is done once or reported";
+            let invariant = Invariant::HonestReplies;
             self.found.get_or_insert(Violation { invariant, slots, text });
         }
         self.sight(Sight::Answered);
@@ -211,7 +211,7 @@ impl World {
     /// running process, the leader must know every write that any of them has. In a zonal table
     /// that holds for each site, and the writes that its clients have asked for.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
-        let invariant = "an atomic operation is done once";
+        let invariant = Invariant::ExecutedOnce;
         let asked = &self.requests[&id];
         let is_near = |other: &usize| !self.are_apart(process, *other, table);
         let near: Vec<usize> = self.alive().into_iter().filter(is_near).collect();
@@ -281,7 +281,7 @@ impl World {
         match waits {
             None => Ok(()),
             Some((id, asked)) => Err(Violation {
-                invariant: "every request is answered",
+                invariant: Invariant::RequestsAreAnswered,
                 slots: vec![self.procs[asked.process].slot],
                 text: format!("{id:?} of n{} has no answer", self.procs[asked.process].slot),
             }),

@@ -1,7 +1,7 @@
 //! Backups that processes make while clients write, and restores of them.
 
 use crate::tables::SimWriter;
-use crate::violation::Violation;
+use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,10 +51,10 @@ impl World {
         let shown = Vec::from_iter(backup.shown);
         let broken = if backup.saved == shown {
             let wrong = tables.write(id, |writer| restore(&mut writer.begin(), &shown));
-            wrong.and_then(|(wrong, _)| wrong).map(|text| ("a restore makes keys equal", text))
+            wrong.and_then(|(wrong, _)| wrong).map(|text| (Invariant::RestoreMakesEqual, text))
         } else {
             let text = format!("the backup is {:?}, and the table was {shown:?}", backup.saved);
-            Some(("a backup is one moment", text))
+            Some((Invariant::BackupIsOneMoment, text))
         };
         if let Some((invariant, text)) = broken {
             let slots = vec![self.procs[process].slot];

@@ -6,7 +6,7 @@ use crate::oracle::Cause;
 use crate::requests::{ReceivedRequest, Running};
 use crate::sight::Sight;
 use crate::tables::SimWriter;
-use crate::violation::Violation;
+use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::cell::RefCell;
 use tombolo_core::{Done, Entry, Millis, Refused, Reply, Request, Served, TableId};
@@ -66,7 +66,7 @@ impl World {
         if let Some(stale) = stale.filter(|_| has_written) {
             let slots = vec![self.procs[process].slot];
             let text = format!("{:?} read {stale:?}, which has changed", request.id);
-            let invariant = "a transaction rests on what it read";
+            let invariant = Invariant::ReadsAreValidated;
             self.found.get_or_insert(Violation { invariant, slots, text });
         }
         self.sight(if served.is_some() { Sight::Called } else { Sight::CalledAgain });

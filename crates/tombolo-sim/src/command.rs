@@ -1,8 +1,9 @@
 //! The command `cargo xtask simulate`: plays many seeds on all cores, or one seed with its trace.
 
 use crate::fault::FAULTS;
-use crate::run::{Outcome, run_seed};
+use crate::run::{Outcome, run_filtered};
 use crate::sight::SIGHTS;
+use crate::violation::{Invariant, InvariantFilter};
 use crate::world::Counts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -18,7 +19,8 @@ simulate [--seeds N] [--first SEED] [--every E] [--steps K] [--threads T] [--kee
     (default 1); stops at a violation unless told to keep going. The multiples of 4 have a
     database, and 2, 18, 34 and so on have streams
 simulate --seed S [--steps K]
-    plays one schedule and prints everything that happened in it";
+    plays one schedule and prints everything that happened in it
+Both take --only INVARIANT, such as NoLoss, to ignore violations of the other invariants.";
 
 /// Default number of random steps in a schedule.
 const STEPS: usize = 600;
@@ -40,6 +42,7 @@ struct Arguments {
     steps: usize,
     threads: usize,
     keep_going: bool,
+    filter: InvariantFilter,
 }
 
 /// Combined results of all threads.
@@ -47,7 +50,7 @@ struct Arguments {
 struct Totals {
     counts: Counts,
     /// The seeds that broke each invariant.
-    broken: BTreeMap<&'static str, BTreeSet<u64>>,
+    broken: BTreeMap<Invariant, BTreeSet<u64>>,
 }
 
 /// Runs the command with the arguments after its name.
@@ -76,6 +79,7 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
         steps: STEPS,
         threads: cores,
         keep_going: false,
+        filter: InvariantFilter::default(),
     };
     let mut rest = arguments.iter();
     while let Some(flag) = rest.next() {
@@ -88,6 +92,11 @@ fn parse(arguments: &[String]) -> Result<Arguments, String> {
             "--seed" => parsed.one = Some(number()?),
             "--steps" => parsed.steps = number()? as usize,
             "--threads" => parsed.threads = (number()? as usize).max(1),
+            "--only" => {
+                let unknown =
+                    || format!("{value} is not an invariant; src/violation.rs lists them");
+                parsed.filter.only = Some(Invariant::named(value).ok_or_else(unknown)?);
+            }
             "--keep-going" if value == "yes" => parsed.keep_going = true,
             "--keep-going" if value == "no" => parsed.keep_going = false,
             "--keep-going" => return Err(format!("--keep-going is yes or no, not {value:?}")),
@@ -116,7 +125,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if seed >= end {
                         break;
                     }
-                    let outcome = run_seed(seed, arguments.steps, false);
+                    let outcome = run_filtered(seed, arguments.steps, false, arguments.filter);
                     let mut found = found.lock().expect("no holder panics");
                     found.note(&outcome);
                     if outcome.failure.is_some() && !arguments.keep_going {
@@ -161,9 +170,10 @@ impl Totals {
     fn note(&mut self, outcome: &Outcome) {
         self.counts.add(&outcome.counts);
         if let Some(failure) = &outcome.failure {
-            // A long run may be ended before its report.
-            println!("seed {} fails: {}", outcome.seed, failure.violation.invariant);
-            self.broken.entry(failure.violation.invariant).or_default().insert(outcome.seed);
+            // A long run may be ended before its report. `cargo xtask mutants` parses this line.
+            let invariant = failure.violation.invariant;
+            println!("seed {} fails: {invariant:?}: {invariant}", outcome.seed);
+            self.broken.entry(invariant).or_default().insert(outcome.seed);
         }
     }
 }
@@ -196,7 +206,7 @@ fn report(counts: &Counts, begun: Instant, threads: usize) {
 /// Plays a failed schedule again, this time with a trace, and prints the end of the trace.
 fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
     // Trace only on replay, because tracing takes longer than the schedule itself.
-    let Some(failure) = run_seed(seed, arguments.steps, true).failure else {
+    let Some(failure) = run_filtered(seed, arguments.steps, true, arguments.filter).failure else {
         println!("VIOLATION with seed {seed}, and none when it is played again: not repeatable");
         return;
     };
@@ -207,12 +217,13 @@ fn show_failure(arguments: &Arguments, seed: u64, most: usize) {
     }
     let steps = arguments.steps;
     println!("VIOLATION of {}", failure.trace.readable(&failure.violation.to_string()));
-    println!("replay: cargo xtask simulate --seed {seed} --steps {steps}");
+    let only = arguments.filter.only.map_or(String::new(), |only| format!(" --only {only:?}"));
+    println!("replay: cargo xtask simulate --seed {seed} --steps {steps}{only}");
 }
 
 fn replay(arguments: &Arguments, seed: u64) -> ExitCode {
     let begun = Instant::now();
-    let outcome = run_seed(seed, arguments.steps, true);
+    let outcome = run_filtered(seed, arguments.steps, true, arguments.filter);
     if outcome.failure.is_some() {
         show_failure(arguments, seed, usize::MAX);
         return ExitCode::FAILURE;

@@ -1,7 +1,7 @@
 //! Rule 12 under cuts: connected nodes get one leader, an asker reads its writes, and no island
 //! repeats what another has executed.
 
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Consistency, Reply, TableId};
 
@@ -40,7 +40,7 @@ impl World {
                 if leaders != 1 {
                     let slots = group.iter().map(|at| self.procs[*at].slot).collect();
                     let text = format!("{table:?} has {leaders} leaders among {slots:?}");
-                    let invariant = "connected nodes have one leader";
+                    let invariant = Invariant::OneLeader;
                     return Err(Violation { invariant, slots, text });
                 }
             }
@@ -84,7 +84,7 @@ impl World {
         };
         let text = format!("{dot:?} is reported, and has not arrived");
         let slots = vec![self.procs[process].slot];
-        Err(Violation { invariant: "a client reads its own writes", slots, text })
+        Err(Violation { invariant: Invariant::OwnWrites, slots, text })
     }
 
     /// Checks that the latest request of a process is answered as done, or else as uncertain if
@@ -96,9 +96,9 @@ impl World {
             Some(Reply::Done(_)) if is_done => Ok(()),
             Some(Reply::Uncertain) if !is_done => Ok(()),
             _ => Err(Violation {
-                invariant: "writers are never stopped",
+                invariant: Invariant::Script,
                 slots: vec![self.procs[process].slot],
-                text: format!("the reply is {reply:?}"),
+                text: format!("the reply to the last request is {reply:?}"),
             }),
         }
     }

@@ -74,6 +74,6 @@ pub use store::SimStore;
 pub use tables::{SimTable, SimTables, WantedWrite};
 pub use tombolo_store::{Resolution, Resolver, Sibling};
 pub use trace::{Line, Trace};
-pub use violation::Violation;
+pub use violation::{Invariant, Violation};
 pub use watcher::{Wanted, Watcher};
 pub use world::{Counts, WallClock, World};

@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::rng::Rng;
 use crate::trace::Trace;
-use crate::violation::Violation;
+use crate::violation::{Invariant, InvariantFilter, Violation};
 use crate::world::{Counts, World};
 
 /// The remainders of the seeds that have sites, after a division by 13.
@@ -32,6 +32,16 @@ pub struct Outcome {
 /// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database,
 /// and every sixteenth a database of streams. Three of thirteen have sites.
 pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
+    run_filtered(seed, steps, traced, InvariantFilter::default())
+}
+
+/// Like [`run_seed`], but continues after the violations that `filter` ignores.
+pub(crate) fn run_filtered(
+    seed: u64,
+    steps: usize,
+    traced: bool,
+    filter: InvariantFilter,
+) -> Outcome {
     let mut rng = Rng::new(seed);
     let draw = match seed % 16 {
         0 | 4 | 8 | 12 => Config::with_database,
@@ -40,7 +50,9 @@ pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     };
     let config = draw(&mut rng, steps);
     let config = if IN_SITES.contains(&(seed % 13)) { config.in_sites(&mut rng) } else { config };
-    run_in(World::new(config, rng, traced), seed)
+    let mut world = World::new(config, rng, traced);
+    world.filter = filter;
+    run_in(world, seed)
 }
 
 /// Plays a schedule in a given world.
@@ -69,7 +81,7 @@ fn of_panic(panic: &(dyn std::any::Any + Send)) -> Violation {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
     Violation {
-        invariant: "no panic",
+        invariant: Invariant::NoPanic,
         slots: Vec::new(),
         text: text.unwrap_or_else(|| "something without words".to_string()),
     }

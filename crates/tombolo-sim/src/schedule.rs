@@ -50,11 +50,10 @@ impl World {
             }
         }
         self.watch_some();
-        match self.found.take() {
-            Some(violation) => Err(violation),
-            None if self.config.database => check(self).and_then(|()| self.check_database()),
-            None => check(self),
-        }
+        let filter = self.filter;
+        filter.apply(self.found.take().map_or(Ok(()), Err))?;
+        check(self)?;
+        if self.config.database { filter.apply(self.check_database()) } else { Ok(()) }
     }
 
     /// Lets the nodes that have started form a cluster, so that clients can write from the first

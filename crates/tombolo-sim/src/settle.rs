@@ -5,7 +5,7 @@ use crate::invariant::{check, check_end, is_settled};
 use crate::network::Channel;
 use crate::process::Process;
 use crate::sight::Sight;
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Event, MemberState, Policy};
 
@@ -32,7 +32,8 @@ impl World {
     pub fn settle(&mut self) -> Checked {
         self.begin_ending();
         if !self.network.cut.is_empty() {
-            self.await_leaders()?;
+            let filter = self.filter;
+            filter.apply(self.await_leaders())?;
         }
         self.network.cut.clear();
         for slot in 0..self.config.nodes {
@@ -180,7 +181,7 @@ impl World {
             self.settle_step()?;
         }
         let text = format!("{FRAMES} frames arrived at one moment, and more are on their way");
-        Err(Violation { invariant: "comes to rest", slots: Vec::new(), text })
+        Err(Violation { invariant: Invariant::ComesToRest, slots: Vec::new(), text })
     }
 
     /// Plays one pending event that is not blocked. Returns false if there is none.

@@ -2,7 +2,7 @@
 //! one Redis.
 
 use crate::sight::Sight;
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{Consistency, Declaration, TableId};
@@ -51,12 +51,12 @@ impl World {
             Err(Violation { invariant, slots, text })
         };
         if let Some(peer) = links.iter().map(|(peer, _)| *peer).find(is_apart) {
-            return broken("no site waits for another", peer);
+            return broken(Invariant::NoSiteWaits, peer);
         }
         let mut reached = BTreeSet::new();
         let is_second = |peer: &usize| !reached.insert(self.procs[*peer].slot % self.config.sites);
         match receivers.iter().copied().filter(is_apart).find(is_second) {
-            Some(peer) if self.config.calm => broken("a write crosses once", peer),
+            Some(peer) if self.config.calm => broken(Invariant::WriteCrossesOnce, peer),
             _ => Ok(()),
         }
     }
@@ -73,6 +73,10 @@ impl World {
             return Ok(());
         };
         let text = format!("n{} has {dot:?} before its leader", me.slot);
-        Err(Violation { invariant: "a site is one Redis", slots: vec![me.slot, leader.slot], text })
+        Err(Violation {
+            invariant: Invariant::SiteIsOneRedis,
+            slots: vec![me.slot, leader.slot],
+            text,
+        })
     }
 }

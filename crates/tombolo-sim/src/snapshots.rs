@@ -3,7 +3,7 @@
 use crate::disk::{Moment, Recording, Snapshot};
 use crate::sight::Sight;
 use crate::tables::SimTable;
-use crate::violation::Violation;
+use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{
@@ -71,7 +71,7 @@ impl World {
         let saved = saved(&snapshot);
         if saved != moment {
             let text = format!("the snapshot is {saved:?}, and the table was {moment:?}");
-            let invariant = "a snapshot is one moment";
+            let invariant = Invariant::SnapshotIsOneMoment;
             self.found.get_or_insert(Violation { invariant, slots: vec![key.0], text });
         }
         self.trace.say(self.now, &[key.0], || format!("has a snapshot of {}", snapshot.name));

@@ -1,12 +1,138 @@
-//! The result of a check.
+//! The list of all invariants, and the result of checking one.
+//!
+//! Every check of the simulator reports a failure as a [`Violation`] of one [`Invariant`].
+//! `docs/reliability.md` explains the invariants.
+//!
+//! A check that can never fail proves nothing. So each invariant needs a mutant in
+//! `xtask/mutants/rules.toml`: a deliberate bug that the invariant must detect. A test of `xtask`
+//! reads the list below, and fails if an invariant has no mutant.
 
 use std::fmt;
+
+/// Declares [`Invariant`] from the name and the title of each variant.
+macro_rules! invariants {
+    ($($name:ident = $title:literal,)+) => {
+        /// A property that the simulator checks. `Debug` prints its name, and `Display` its title.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum Invariant {
+            $(#[doc = $title] $name,)+
+        }
+
+        impl Invariant {
+            /// Returns the invariant with a name such as `NoLoss`.
+            pub(crate) fn named(name: &str) -> Option<Invariant> {
+                match name {
+                    $(stringify!($name) => Some(Invariant::$name),)+
+                    _ => None,
+                }
+            }
+        }
+
+        impl fmt::Display for Invariant {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(match self {
+                    $(Invariant::$name => $title,)+
+                })
+            }
+        }
+    };
+}
+
+invariants! {
+    // Replication: checked after every step, or at the event that they concern.
+    NoZombie = "A, no zombie",
+    NoLoss = "B, no loss",
+    NewestEventWins = "C, the newest event wins",
+    RemovedAhead = "removed ahead",
+    DeadForEver = "dead for ever",
+    CausalStamps = "stamps follow causality",
+    FreshProcessesWait = "fresh processes wait",
+    NoSecondCluster = "no cluster begins beside another",
+    NoEmptyTable = "no empty table is served",
+    HonestAcks = "acknowledgements are honest",
+    AckedByAll = "acknowledged by all",
+    ApartWhileHeld = "apart while held",
+    CausalSiblings = "causal siblings are no conflict",
+    OutcomesAreFinal = "outcomes are not resolved again",
+    HiddenWhileDown = "hidden while down",
+    WatcherHasTable = "a watcher has the table",
+    WholeTransactions = "transactions are whole",
+    OvertakenRenewals = "only deleted values overtake their renewals",
+    Bookkeeping = "bookkeeping",
+    BoundedMemory = "bounded memory",
+    SyncKeepsToMemory = "a sync keeps to the memory",
+    PausedTableIsStill = "a paused table stands still",
+    DroppedForGood = "dropped for good",
+    RestingTablesNeedNoTick = "tables at rest need no tick",
+    SnapshotIsOneMoment = "a snapshot is one moment",
+    BackupIsOneMoment = "a backup is one moment",
+    RestoreMakesEqual = "a restore makes keys equal",
+
+    // Leaders, requests and sites.
+    OneLeader = "connected nodes have one leader",
+    ExecutedOnce = "an atomic operation is done once",
+    HonestReplies = "an atomic operation is done once or reported",
+    OwnWrites = "a client reads its own writes",
+    ReadsAreValidated = "a transaction rests on what it read",
+    NoSiteWaits = "no site waits for another",
+    WriteCrossesOnce = "a write crosses once",
+    SiteIsOneRedis = "a site is one Redis",
+
+    // Replication: checked at the end, when all faults are healed.
+    Convergence = "C, convergence",
+    SameView = "the same view",
+    SameMembers = "all nodes know the same members",
+    PeersAwaitedAgain = "peers are waited for again",
+    CatchingUpEnds = "catching up ends",
+    RestartedStateExisted = "a restarted cluster has a state that existed",
+    StoresAgree = "the stores agree",
+    AckedWritesSurvive = "acknowledged writes survive",
+    GoneWithOwner = "gone with its owner",
+    LedgerIsComplete = "the ledger knows",
+    DeletesLeaveNothing = "deletes leave nothing behind",
+    RequestsAreAnswered = "every request is answered",
+    ComesToRest = "comes to rest",
+
+    // Databases, which are compared with a model of Redis.
+    RedisReplies = "the replies of one Redis",
+    RedisContent = "the content of one Redis",
+    OneRedis = "one Redis",
+    WritesStay = "what was written stays",
+    RemovalsHold = "a removal removes what it saw",
+    LaterValueCounts = "the later value counts",
+    LatestExpiryCounts = "the latest expiry counts",
+    IncrementsAddUp = "increments add up",
+    ExpiryCoversMembers = "an expiry covers all members",
+    ListOrder = "lists keep their order",
+    LeaderOrdersWrites = "the leader orders every write",
+    WatchAborts = "WATCH aborts exactly when it must",
+    Evictions = "evictions",
+    OnlyGrowthIsRefused = "only a write that needs memory is refused",
+    KeptAliveSurvives = "what one side kept alive survives",
+    IdleNodeChangesNothing = "a node without clients changes nothing",
+    NothingHiddenIsLeft = "nothing hidden is left",
+    SumsAreFolded = "sums are folded",
+
+    // Streams.
+    NoEntryIsLost = "no entry or group is lost",
+    UniqueIds = "ids do not collide",
+    XreadSkipsNothing = "XREAD skips nothing",
+    GroupDeliversAll = "a group delivers every entry",
+    DeliveryOrder = "a leader delivers in order, and once",
+    EntriesCountOnce = "each entry counts once",
+
+    // Any code.
+    NoPanic = "no panic",
+
+    // An expectation of a scripted scenario. Random schedules have no such expectations.
+    Script = "the script",
+}
 
 /// A violated invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// Name of the invariant.
-    pub invariant: &'static str,
+    /// The invariant that does not hold.
+    pub invariant: Invariant,
     /// Numbers of the nodes that are involved.
     pub slots: Vec<usize>,
     /// Description of the violation.
@@ -21,3 +147,26 @@ impl fmt::Display for Violation {
 
 /// Result of a check.
 pub type Checked = Result<(), Violation>;
+
+/// Chooses the violations that end a schedule. By default, all do.
+///
+/// One invariant can hide another. For example, a bug that loses writes violates `NoLoss` at once,
+/// so the schedule never reaches the final check of `AckedWritesSurvive`. To show that the final
+/// check detects the bug too, `--only AckedWritesSurvive` lets the schedule continue.
+///
+/// A few violations end the schedule regardless, because the simulator cannot continue after them.
+/// Examples are a panic and an exchange of messages that never ends.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct InvariantFilter {
+    pub(crate) only: Option<Invariant>,
+}
+
+impl InvariantFilter {
+    /// Returns the result of a check, or `Ok` if its violation is to be ignored.
+    pub(crate) fn apply(self, checked: Checked) -> Checked {
+        match (checked, self.only) {
+            (Err(violation), Some(only)) if violation.invariant != only => Ok(()),
+            (checked, _) => checked,
+        }
+    }
+}

@@ -13,7 +13,7 @@ use crate::rng::Rng;
 use crate::sight::{Sight, SightCounts};
 use crate::stream_clients::StreamClients;
 use crate::trace::Trace;
-use crate::violation::Violation;
+use crate::violation::{InvariantFilter, Violation};
 use crate::watcher::Watcher;
 use crate::workload::Workload;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,6 +117,8 @@ pub struct World {
     pub(crate) ready: Vec<Channel>,
     /// The first violation that was found inside a step.
     pub(crate) found: Option<Violation>,
+    /// Chooses the violations that end the schedule.
+    pub(crate) filter: InvariantFilter,
 }
 
 impl World {
@@ -155,6 +157,7 @@ impl World {
             watch_rng: Rng::new(rng.clone().bits()),
             ready: Vec::new(),
             found: None,
+            filter: InvariantFilter::default(),
             config,
             rng,
         }

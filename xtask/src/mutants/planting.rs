@@ -1,63 +1,60 @@
-//! Puts many wrong wordings into one copy of the code, because a build takes minutes.
+//! Adds all mutants to one copy of the source, because a build for each would take minutes.
 //!
-//! A function gets a copy of its body for each change in it, and asks which one to run.
+//! A function gets one copy of its body for each of its mutants, and chooses among them at run
+//! time. For example, a mutant `off-by-one` that replaces `<` by `<=` turns the body `a < b` into:
+//!
+//! ```text
+//! match active_mutant() { "off-by-one" => { a <= b } _ => { a < b } }
+//! ```
+//!
+//! `active_mutant` returns the value of the environment variable [`SWITCH`]. If that is not set,
+//! the binary behaves like one without mutants.
 
+use super::list::Mutant;
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// The variable of the environment that has the name of the change that is turned on.
+/// The environment variable that names the mutant to switch on.
 pub(super) const SWITCH: &str = "TOMBOLO_MUTANT";
 
-/// A replacement of a text that occurs once in a file, inside the body of a function.
-pub(super) struct Change {
-    pub(super) name: &'static str,
-    /// The file, from the root of the workspace.
-    pub(super) file: PathBuf,
-    pub(super) right: &'static str,
-    pub(super) wrong: &'static str,
-}
-
-/// Returns the new text of each file that has a change.
-pub(super) fn plant(
-    root: &Path,
-    changes: impl Iterator<Item = Change>,
-) -> Result<BTreeMap<PathBuf, String>> {
+/// Returns the new text of each file that has a mutant.
+pub(super) fn plant(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<PathBuf, String>> {
     let mut files = BTreeMap::<_, Vec<_>>::new();
-    for change in changes {
-        files.entry(change.file.clone()).or_default().push(change);
+    for mutant in mutants {
+        files.entry(mutant.file.clone()).or_default().push(mutant);
     }
-    let planted = files.into_iter().map(|(file, changes)| {
-        let name = || file.display().to_string();
+    let planted = files.into_iter().map(|(file, mutants)| {
+        let name = || format!("cannot apply a mutant of xtask/mutants to {}", file.display());
         let text = fs::read_to_string(root.join(&file)).with_context(name)?;
-        let text = with_changes(text, &changes).with_context(name)?;
+        let text = with_mutants(text, &mutants).with_context(name)?;
         Ok((file, text))
     });
     planted.collect()
 }
 
-fn with_changes(mut text: String, changes: &[Change]) -> Result<String> {
+fn with_mutants(mut text: String, mutants: &[&Mutant]) -> Result<String> {
     let mut bodies = BTreeMap::<_, String>::new();
-    for Change { name, right, wrong, .. } in changes {
-        let found: Vec<_> = text.match_indices(right).map(|(at, _)| at..at + right.len()).collect();
+    for Mutant { name, original, mutated, .. } in mutants {
+        let found: Vec<_> = text.match_indices(original.as_str()).map(|(at, _)| at).collect();
         let times = found.len();
-        ensure!(times == 1, "{name:?}: its text is there {times} times; write it anew");
-        let body = body_around(&text, &found[0]);
-        let body = body.with_context(|| format!("{name:?}: its text is not inside a function"))?;
-        let changed = text[body.clone()].replace(right, wrong);
+        ensure!(times == 1, "{name}: `original` occurs {times} times; make it match one place");
+        let body = body_around(&text, &(found[0]..found[0] + original.len()));
+        let body = body.with_context(|| format!("{name}: `original` is not inside a function"))?;
+        let changed = text[body.clone()].replace(original.as_str(), mutated);
         let arm = format!("{name:?} => {{{changed}}}");
         bodies.entry((body.start, body.end)).or_default().push_str(&arm);
     }
     for ((start, end), arms) in bodies.into_iter().rev() {
-        let body = format!("match turned_on() {{ {arms} _ => {{{}}} }}", &text[start..end]);
+        let body = format!("match active_mutant() {{ {arms} _ => {{{}}} }}", &text[start..end]);
         text.replace_range(start..end, &body);
     }
     // The core is `no_std`.
     Ok(format!(
         "{text}
-        fn turned_on() -> &'static str {{
+        fn active_mutant() -> &'static str {{
             extern crate std;
             static NAME: std::sync::OnceLock<std::string::String> = std::sync::OnceLock::new();
             NAME.get_or_init(|| std::env::var({SWITCH:?}).unwrap_or_default())
@@ -78,4 +75,16 @@ fn body_around(text: &str, place: &Range<usize>) -> Option<Range<usize>> {
         let is_around = start <= place.start && place.end <= end;
         (before.split_whitespace().all(is_modifier) && has_body && is_around).then_some(start..end)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mutants::list::all_mutants;
+    use crate::mutants::repository_root;
+
+    #[test]
+    fn every_mutant_matches_one_place_in_the_source() {
+        plant(repository_root(), &all_mutants(repository_root()).unwrap()).unwrap();
+    }
 }

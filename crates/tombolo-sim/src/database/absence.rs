@@ -4,7 +4,7 @@ use crate::clients::{Form, Work};
 use crate::fault::Fault;
 use crate::model::Content;
 use crate::sight::Sight;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 
 /// Number of rounds in which the clients of the other nodes write.
@@ -115,6 +115,6 @@ impl World {
         let expected = self.clients.without_idle_node.as_ref().map(|content| content.at(time));
         let Some(expected) = expected.filter(|expected| expected != shown) else { return Ok(()) };
         let text = format!("shows {shown:?} after the return, and showed {expected:?} before");
-        Err(self.broken(process, "a node without clients changes nothing", text))
+        Err(self.broken(process, Invariant::IdleNodeChangesNothing, text))
     }
 }

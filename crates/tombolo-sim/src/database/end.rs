@@ -2,7 +2,7 @@
 
 use crate::model::{Item, Type};
 use crate::store::SimStore;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Consistency, Dot, Store, Sweep};
@@ -21,25 +21,25 @@ impl World {
         let mut alive = self.alive();
         alive.retain(|process| self.procs[*process].look(self.database(), |_| ()).is_some());
         let Some(one) = alive.first() else { return Ok(()) };
-        self.check_kept_alive(*one)?;
+        self.filter.apply(self.check_kept_alive(*one))?;
         if self.config.streams {
             return self.check_streams_at_end(&alive).and_then(|()| self.check_leftovers());
         }
         let first = self.shown_at(*one, time).content;
-        self.check_idle_absence(*one, &first, time)?;
+        self.filter.apply(self.check_idle_absence(*one, &first, time))?;
         for process in alive {
             let shown = self.shown_at(process, time).content;
             if shown != first {
                 let text = format!("shows {shown:?}, and another node {first:?}");
-                return Err(self.broken(process, "the same view", text));
+                return Err(self.broken(process, Invariant::SameView, text));
             }
-            self.check_shown(process, time)?;
+            self.filter.apply(self.check_shown(process, time))?;
         }
         let is_ordered = self.config.tables[0].consistency == Consistency::Ordered;
         let forked = self.clients.workload.keys().find(|key| self.clients.history.has_forked(key));
         if let Some(key) = forked.filter(|_| self.config.calm && is_ordered) {
             let text = format!("a writer of {key} lacked an earlier write");
-            return Err(self.broken(0, "the leader orders every write", text));
+            return Err(self.broken(0, Invariant::LeaderOrdersWrites, text));
         }
         self.check_leftovers()
     }
@@ -168,7 +168,7 @@ impl World {
             return if is_due { self.check_folded(process) } else { Ok(()) };
         }
         let text = format!("{left:?} is left beside {shown:?}");
-        Err(self.broken(process, "nothing hidden is left", text))
+        Err(self.broken(process, Invariant::NothingHiddenIsLeft, text))
     }
 }
 

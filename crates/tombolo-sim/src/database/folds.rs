@@ -2,7 +2,7 @@
 
 use crate::oracle::{Cause, Op};
 use crate::sight::Sight;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Incarnation};
@@ -109,7 +109,7 @@ impl World {
             let (records, expiries): (BTreeSet<_>, BTreeSet<_>) = sums.into_iter().unzip();
             if records.len() > 1 && expiries.len() == 1 {
                 let text = format!("{number} has {} sums of ended processes", records.len());
-                return Err(self.broken(process, "sums are folded", text));
+                return Err(self.broken(process, Invariant::SumsAreFolded, text));
             }
         }
         Ok(())

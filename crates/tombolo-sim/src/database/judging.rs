@@ -8,7 +8,7 @@ use crate::clients::{Form, Shown, Watch, Work};
 use crate::model::{Commit, Content, Effect, Item, Known, Reply, Type};
 use crate::oracle::Op;
 use crate::sight::Sight;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Consistency, Dot, Evict, Millis};
@@ -170,7 +170,7 @@ impl World {
             let Work { commands, .. } = work;
             let text =
                 format!("{commands:?} on {:?} gave {found:?}, not {expected:?}", before.shown);
-            return Err(self.broken(process, "the replies of one Redis", text));
+            return Err(self.broken(process, Invariant::RedisReplies, text));
         }
         // The model cannot tell what such commands have done.
         if found != expected || is_murky && work.commands.len() > 1 {
@@ -206,7 +206,7 @@ impl World {
             let may_return = after > time && !self.clients.history.is_serial(key);
             if found.keys.get(key) != item && !may_return && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} left {key} {:?}, not {item:?}", found.keys.get(key));
-                return Err(self.broken(process, "the content of one Redis", text));
+                return Err(self.broken(process, Invariant::RedisContent, text));
             }
             // Even an equal value must be written, or a concurrent removal would remove it.
             let is_held = |name| item.is_some_and(|item| item.position(name).is_some());
@@ -219,7 +219,7 @@ impl World {
                 if is_held(&it.name) && !(*of == Type::List && is_taken(&it.name)));
             if is_put && !written.contains(key) && !self.clients.history.may_hide(key) {
                 let text = format!("{effect:?} of {key} wrote nothing");
-                return Err(self.broken(process, "what was written stays", text));
+                return Err(self.broken(process, Invariant::WritesStay, text));
             }
         }
         if dots.is_empty() {
@@ -336,7 +336,7 @@ impl World {
             let may_expire = self.config.streams || history.may_expire(&key, self.clients.latest);
             if is_member && !may_expire && !is_noted(op) {
                 let text = format!("{:?} of {key} was dropped, and no ledger says so", op.replaces);
-                return Err(self.broken(process, "the ledger knows", text));
+                return Err(self.broken(process, Invariant::LedgerIsComplete, text));
             }
         }
         Ok(())
@@ -409,7 +409,7 @@ impl World {
                 continue;
             };
             let text = format!("{key} was evicted {problem}: {item:?}");
-            return Err(self.broken(process, "evictions", text));
+            return Err(self.broken(process, Invariant::Evictions, text));
         }
         // An eviction may delete a sum instead of resetting it, so that it can return.
         self.note_freed(dots);
@@ -434,7 +434,7 @@ impl World {
             return Ok(());
         }
         let text = format!("{:?} was refused with {} bytes in use", work.commands, before.bytes);
-        Err(self.broken(process, "only a write that needs memory is refused", text))
+        Err(self.broken(process, Invariant::OnlyGrowthIsRefused, text))
     }
 
     /// Checks that `EXEC` has run if and only if the watched key was left alone.
@@ -467,7 +467,7 @@ impl World {
             return Ok(());
         }
         let text = format!("{key} was {old:?} and is {new:?}, and EXEC has run: {has_run}");
-        Err(self.broken(process, "WATCH aborts exactly when it must", text))
+        Err(self.broken(process, Invariant::WatchAborts, text))
     }
 
     fn sight_of_work(&mut self, work: &Work, model: &Content) {

@@ -4,7 +4,7 @@ use super::executor::serve;
 use super::protocol::{call, replies};
 use crate::clients::Shown;
 use crate::model::{Command, Content, Item, Known, Member, Observer, Reply, Type};
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};
 use tombolo_data::{Rules, Start, Transaction};
@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Returns a violation on a process.
-    pub(super) fn broken(&self, process: usize, rule: &'static str, text: String) -> Violation {
+    pub(super) fn broken(&self, process: usize, rule: Invariant, text: String) -> Violation {
         let slot = self.procs[process].slot;
         Violation { invariant: rule, slots: vec![slot], text: format!("n{slot}: {text}") }
     }

@@ -5,7 +5,7 @@ use crate::clients::Renewal;
 use crate::oracle::{Cause, Op};
 use crate::process::Process;
 use crate::sight::Sight;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{Dot, Millis};
@@ -110,7 +110,7 @@ impl World {
             if let Some(lost) = members.iter().find(|it| !self.has_survived(process, self.op(**it)))
             {
                 let text = format!("{dot:?} kept {:?} alive, and it is gone", self.op(*lost));
-                return Err(self.broken(process, "what one side kept alive survives", text));
+                return Err(self.broken(process, Invariant::KeptAliveSurvives, text));
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use crate::model::{
 };
 use crate::oracle::Log;
 use crate::sight::Sight;
-use crate::violation::Checked;
+use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};
 use tombolo_data::{Rules, Start, StreamPart, Subject, Transaction};
@@ -109,7 +109,7 @@ impl World {
                 let expected = model.run(time, command, liberty, found);
                 if expected != *found {
                     let text = format!("{command:?} gave {found:?}, not {expected:?}");
-                    return Err(("the replies of one Redis", text));
+                    return Err((Invariant::RedisReplies, text));
                 }
             }
             let is_exact = work.commands.iter().flatten().all(|word| is_exact(word));
@@ -215,14 +215,14 @@ impl World {
             let shown = self.streams_at(process, time).keys;
             if shown != first {
                 let text = format!("shows {shown:?}, and another node {first:?}");
-                return Err(self.broken(process, "the same view", text));
+                return Err(self.broken(process, Invariant::SameView, text));
             }
-            self.check_streams(process, time)?;
+            self.filter.apply(self.check_streams(process, time))?;
         }
         let forked = self.clients.stream_history.forked().map(str::to_string);
         if let Some(key) = forked.filter(|_| self.is_one_redis()) {
             let text = format!("a writer of {key} lacked an earlier write");
-            return Err(self.broken(0, "the leader orders every write", text));
+            return Err(self.broken(0, Invariant::LeaderOrdersWrites, text));
         }
         alive.iter().try_for_each(|process| self.check_drained(*process))
     }
@@ -245,7 +245,7 @@ impl World {
                 let ids: Vec<Id> = replies(&answer).iter().flat_map(ids_read).collect();
                 if !ids.is_sorted_by(|one, two| one < two) {
                     let text = format!("{name} of {key} delivers {ids:?}");
-                    return Err(self.broken(process, "a leader delivers in order, and once", text));
+                    return Err(self.broken(process, Invariant::DeliveryOrder, text));
                 }
                 if ids.first().is_some_and(|first| *first < group.last) {
                     self.sight(Sight::DeliveredLate);
@@ -265,7 +265,7 @@ fn compare(
     shown: &Streams,
     time: u64,
     is_exact: bool,
-) -> Result<(), (&'static str, String)> {
+) -> Result<(), (Invariant, String)> {
     for (key, _) in &model.events {
         let view = |streams: &Streams| {
             let stream = streams.keys.get(key).filter(|it| it.expires.is_none_or(|at| time < at));
@@ -273,7 +273,7 @@ fn compare(
         };
         if view(model) != view(shown) {
             let text = format!("left {key} {:?}, not {:?}", view(shown), view(model));
-            return Err(("the content of one Redis", text));
+            return Err((Invariant::RedisContent, text));
         }
     }
     Ok(())

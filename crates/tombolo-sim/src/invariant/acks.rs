@@ -7,6 +7,7 @@
 
 use super::{Checked, Violation};
 use crate::process::Process;
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, Incarnation, TableId};
@@ -49,7 +50,7 @@ pub(super) fn check(
             let slot = world.procs[holder].slot;
             let text = format!("{dot:?} counts as held by n{slot}, which never took it in");
             let slots = vec![process.slot, slot];
-            return Err(Violation { invariant: "acknowledgements are honest", slots, text });
+            return Err(Violation { invariant: Invariant::HonestAcks, slots, text });
         }
     }
     Ok(told)
@@ -83,7 +84,7 @@ pub(super) fn remember(
             if still && !is_silent && !world.procs[peer].has(table, Dot { origin: me, seq }) {
                 let slots = vec![world.procs[process].slot, world.procs[peer].slot];
                 let text = format!("write {seq} of n{} lacks n{}", slots[0], slots[1]);
-                return Err(Violation { invariant: "acknowledged by all", slots, text });
+                return Err(Violation { invariant: Invariant::AckedByAll, slots, text });
             }
         }
     }

@@ -5,6 +5,7 @@
 //! later writes are no longer made in isolation.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Declaration, TableId, VersionVector};
 
@@ -60,7 +61,7 @@ pub(crate) fn after(world: &World, process: usize, peer: usize, apart: &[Apart])
                 "n{} keeps {table:?} apart from n{}, which changed it all the same",
                 slots[0], slots[1]
             );
-            return Err(Violation { invariant: "apart while held", slots, text });
+            return Err(Violation { invariant: Invariant::ApartWhileHeld, slots, text });
         }
     }
     Ok(())

@@ -6,6 +6,7 @@
 
 use super::{Checked, Violation};
 use crate::process::Process;
+use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Met, TableId};
 
@@ -14,7 +15,7 @@ pub fn check_begin(world: &World, process: usize) -> Checked {
     let me = &world.procs[process];
     let violation = |text: String| {
         let text = format!("n{} began a cluster {text}", me.slot);
-        Err(Violation { invariant: "no cluster begins beside another", slots: vec![me.slot], text })
+        Err(Violation { invariant: Invariant::NoSecondCluster, slots: vec![me.slot], text })
     };
     if !me.discovered {
         return violation("before discovery had answered".to_string());
@@ -39,7 +40,7 @@ pub fn check_begin(world: &World, process: usize) -> Checked {
 pub fn check_open(me: &Process, table: TableId, feeds: impl Fn(usize) -> bool) -> Checked {
     let violation = |text: &str| {
         let text = format!("n{} opened {table:?} {text}", me.slot);
-        Err(Violation { invariant: "no empty table is served", slots: vec![me.slot], text })
+        Err(Violation { invariant: Invariant::NoEmptyTable, slots: vec![me.slot], text })
     };
     if !me.joined {
         return violation("before it had joined");

@@ -7,13 +7,14 @@
 
 use super::{Checked, View};
 use crate::tables::SimTable;
+use crate::violation::Invariant;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, DotSet, Entry, Incarnation, fingerprint_of};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let found = view.process.look(view.table, |table| compare(view, table));
     match found.flatten() {
-        Some(text) => Err(view.violation("bookkeeping", text)),
+        Some(text) => Err(view.violation(Invariant::Bookkeeping, text)),
         None => integrity(view),
     }
 }
@@ -87,11 +88,11 @@ fn integrity(view: &View<'_>) -> Checked {
         });
         if written.is_none() {
             let text = format!("{key:?} holds {entry:?}, which nobody wrote");
-            return Err(view.violation("bookkeeping", text));
+            return Err(view.violation(Invariant::Bookkeeping, text));
         }
         if view.log.is_always_lww() && view.entries[..at].iter().any(|(other, _)| other == key) {
             let text = format!("{key:?} holds more than one event");
-            return Err(view.violation("bookkeeping", text));
+            return Err(view.violation(Invariant::Bookkeeping, text));
         }
     }
     Ok(())

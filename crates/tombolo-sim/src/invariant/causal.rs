@@ -4,6 +4,7 @@
 
 use super::{Checked, View};
 use crate::oracle::Op;
+use crate::violation::Invariant;
 
 pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     // Compare stamps, not ranks: a renewal's rank uses the stamp of its original.
@@ -14,7 +15,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
                 "the write {:?} of {:?} has a lower stamp than {:?}, which the writer has seen",
                 op.dot, op.key, other.dot
             );
-            return Err(view.violation("stamps follow causality", text));
+            return Err(view.violation(Invariant::CausalStamps, text));
         }
     }
     Ok(())

@@ -5,6 +5,7 @@
 //! compared. Every node has every table, and every table is open and declared alike.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,5 +67,5 @@ fn content(world: &World, process: usize, table: TableId) -> Option<Content> {
 fn apart(world: &World, a: usize, b: usize, text: String) -> Violation {
     let slots = vec![world.procs[a].slot, world.procs[b].slot];
     let text = format!("n{} and n{} {text}", slots[0], slots[1]);
-    Violation { invariant: "C, convergence", slots, text }
+    Violation { invariant: Invariant::Convergence, slots, text }
 }

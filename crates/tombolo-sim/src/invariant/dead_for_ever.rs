@@ -4,6 +4,7 @@
 
 use super::{View, Violation};
 use crate::sight::Sight;
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::{Dot, TableId};
@@ -22,7 +23,7 @@ pub(super) fn check(view: &View<'_>) -> Result<BTreeMap<Dot, bool>, Violation> {
             truth.is_some_and(|truth| truth.live.get(&entry.dot) == Some(&false)) && is_value;
         if was_gone || was_tombstone {
             let text = format!("{:?} of {key:?} was gone and is back", entry.dot);
-            return Err(view.violation("dead for ever", text));
+            return Err(view.violation(Invariant::DeadForEver, text));
         }
         lives.insert(entry.dot, is_value);
     }

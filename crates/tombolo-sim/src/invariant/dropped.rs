@@ -4,6 +4,7 @@
 //! the old table in it.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::TableId;
@@ -28,7 +29,11 @@ pub(super) fn check_end(world: &World) -> Checked {
         let known = me.node.dropped();
         if Some(&known) != expected.as_ref() {
             let text = format!("n{} knows of {known:?}, another node of {expected:?}", me.slot);
-            return Err(Violation { invariant: "dropped for good", slots: vec![me.slot], text });
+            return Err(Violation {
+                invariant: Invariant::DroppedForGood,
+                slots: vec![me.slot],
+                text,
+            });
         }
         if let Some(id) = me.node.tables().ids().into_iter().find(|id| dropped.contains(id)) {
             return Err(violation(me.slot, id));
@@ -39,5 +44,5 @@ pub(super) fn check_end(world: &World) -> Checked {
 
 fn violation(slot: usize, id: TableId) -> Violation {
     let text = format!("n{slot} has {id:?}, which was dropped");
-    Violation { invariant: "dropped for good", slots: vec![slot], text }
+    Violation { invariant: Invariant::DroppedForGood, slots: vec![slot], text }
 }

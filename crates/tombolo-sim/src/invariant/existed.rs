@@ -6,10 +6,11 @@
 use super::{Checked, View, loss, whole};
 use crate::blackout::Blackout;
 use crate::disk::Moment;
+use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Incarnation, VersionVector};
 
-const EXISTED: &str = "a restarted cluster has a state that existed";
+const EXISTED: Invariant = Invariant::RestartedStateExisted;
 
 pub(super) fn check(world: &World) -> Checked {
     let Some(blackout) = &world.disks.blackout else { return Ok(()) };

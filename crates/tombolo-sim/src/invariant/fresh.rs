@@ -4,11 +4,12 @@
 //! later.
 
 use super::{Checked, View};
+use crate::violation::Invariant;
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let truth = view.process.truth.get(&view.table);
     if truth.is_some_and(|truth| truth.synced || truth.opened_alone) {
         return Ok(());
     }
-    Err(view.violation("fresh processes wait", "wrote before its first sync".to_string()))
+    Err(view.violation(Invariant::FreshProcessesWait, "wrote before its first sync".to_string()))
 }

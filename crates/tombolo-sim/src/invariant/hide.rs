@@ -6,6 +6,7 @@
 
 use super::{Checked, View};
 use crate::process::Process;
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::Store;
@@ -25,14 +26,14 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         let owner = view.log.find(entry.dot).map_or(entry.dot.origin, |op| op.owner);
         if hides && entry.as_ref().owner() != owner {
             let text = format!("{:?} of {key:?} does not belong to {owner:?}", entry.dot);
-            return Err(view.violation("hidden while down", text));
+            return Err(view.violation(Invariant::HiddenWhileDown, text));
         }
         // Only the member list decides which owners are up; a broken link alone does not.
         let wanted = !hides || up.contains(&owner);
         if seen != Some(wanted) {
             let how = if wanted { "up, and it is hidden" } else { "down, and it is seen" };
             let text = format!("the owner of {:?} of {key:?} is {how}", entry.dot);
-            return Err(view.violation("hidden while down", text));
+            return Err(view.violation(Invariant::HiddenWhileDown, text));
         }
     }
     Ok(())
@@ -64,7 +65,7 @@ pub(super) fn check_end(world: &World) -> Checked {
             });
             if let Some((key, entry)) = left {
                 let text = format!("{:?} of {key:?} outlived its owner's successor", entry.dot);
-                return Err(view.violation("gone with its owner", text));
+                return Err(view.violation(Invariant::GoneWithOwner, text));
             }
         }
     }

@@ -6,6 +6,7 @@
 
 use super::{Checked, Violation};
 use crate::oracle::{Cause, Log, Op};
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::{Dot, TableId};
@@ -22,7 +23,7 @@ pub(super) fn check(world: &World) -> Checked {
                 let slot = world.procs[world.by_incarnation[&op.dot.origin]].slot;
                 let text = format!("{op:?} was discarded, and no ledger says so");
                 let slots = vec![slot];
-                return Err(Violation { invariant: "the ledger knows", slots, text });
+                return Err(Violation { invariant: Invariant::LedgerIsComplete, slots, text });
             }
         }
     }

@@ -15,6 +15,7 @@
 
 use super::{Checked, View};
 use crate::oracle::Op;
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::Dot;
@@ -24,7 +25,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
         let over = world.oracle.may_be_over(op.expires) || is_banished(world, view, op);
         if !over && !view.is_live(op.dot) && !is_accounted_for(world, view, op) {
             let text = format!("{:?} of {:?} was taken in and is gone", op.dot, op.key);
-            return Err(view.violation("B, no loss", text));
+            return Err(view.violation(Invariant::NoLoss, text));
         }
     }
     Ok(())

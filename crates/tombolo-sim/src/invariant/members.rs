@@ -1,6 +1,7 @@
 //! Rule 1: every running node is a member for every other, and all nodes forget the same members.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeSet;
 use tombolo_core::NodeId;
@@ -17,13 +18,13 @@ pub(super) fn check(world: &World) -> Checked {
         if !doubted.is_empty() {
             let text = format!("no writer on n{} waits for {doubted:?}", me.slot);
             let slots = vec![me.slot];
-            return Err(Violation { invariant: "peers are waited for again", slots, text });
+            return Err(Violation { invariant: Invariant::PeersAwaitedAgain, slots, text });
         }
         let missing = alive.iter().find(|other| !found.contains(&world.procs[**other].id));
         if missing.is_some() || found != expected {
             let slots = vec![me.slot, world.procs[*first].slot];
             let text = format!("n{} knows {found:?}, another node {expected:?}", me.slot);
-            return Err(Violation { invariant: "all nodes know the same members", slots, text });
+            return Err(Violation { invariant: Invariant::SameMembers, slots, text });
         }
     }
     Ok(())

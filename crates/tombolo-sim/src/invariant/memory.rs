@@ -2,6 +2,7 @@
 //! for a table, and a peer without a link has none.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 
 pub(super) fn check(world: &World, process: usize) -> Checked {
@@ -23,7 +24,7 @@ pub(super) fn check(world: &World, process: usize) -> Checked {
         if left {
             let slots = vec![me.slot, world.procs[*peer].slot];
             let text = format!("n{}: a sync with n{} outlived its link", slots[0], slots[1]);
-            return Err(Violation { invariant: "bounded memory", slots, text });
+            return Err(Violation { invariant: Invariant::BoundedMemory, slots, text });
         }
     }
     Ok(())

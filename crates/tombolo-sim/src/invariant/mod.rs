@@ -44,7 +44,7 @@ use crate::oracle::{Log, Op};
 use crate::process::Process;
 use crate::sight::Sight;
 use crate::summary::Summary;
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Entry, TableId, VersionVector};
 
@@ -93,7 +93,7 @@ impl<'a> View<'a> {
     }
 
     /// Returns a violation on this process.
-    pub fn violation(&self, invariant: &'static str, text: String) -> Violation {
+    pub fn violation(&self, invariant: Invariant, text: String) -> Violation {
         let slots = vec![self.process.slot];
         Violation { invariant, slots, text: format!("n{}: {text}", self.process.slot) }
     }
@@ -107,13 +107,13 @@ pub fn check(world: &mut World) -> Checked {
         if !world.procs[process].alive {
             continue;
         }
-        memory::check(world, process)?;
-        dropped::check(world, process)?;
+        world.filter.apply(memory::check(world, process))?;
+        world.filter.apply(dropped::check(world, process))?;
         for table in world.procs[process].node.tables().ids() {
             if world.config.calm {
                 whole::note_waits(world, process, table);
             }
-            world.check_gateway(process, table)?;
+            world.filter.apply(world.check_gateway(process, table))?;
             check_records(world, process, table)?;
             let told = acks::check(world, &world.procs[process], table)?;
             acks::remember(world, process, table, told)?;
@@ -135,19 +135,19 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     let empty = Log::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = View::of(world, process, table, log);
-    bookkeeping::check(&view)?;
-    zombie::check(&view)?;
-    removed_ahead::check(&view)?;
-    hide::check(&view)?;
+    world.filter.apply(bookkeeping::check(&view))?;
+    world.filter.apply(zombie::check(&view))?;
+    world.filter.apply(removed_ahead::check(&view))?;
+    world.filter.apply(hide::check(&view))?;
     // Count the hidden records only further below, because `view` borrows the world until
     // then.
     let hidden = view.process.look(table, |t| t.hidden()).unwrap_or(0);
-    paused::check(&view)?;
-    loss::check(world, &view)?;
-    whole::check(world, &view)?;
+    world.filter.apply(paused::check(&view))?;
+    world.filter.apply(loss::check(world, &view))?;
+    world.filter.apply(whole::check(world, &view))?;
     // An older write of a forgotten member may win over a delete (rule 7).
     if !world.config.forgetting {
-        newest_wins::check(world, &view)?;
+        world.filter.apply(newest_wins::check(world, &view))?;
     }
     let lives = dead_for_ever::check(&view)?;
     let banished = hide::banished(&view, &lives);
@@ -168,28 +168,28 @@ pub fn check_write(world: &World, process: usize, table: TableId, op: &Op) -> Ch
     let empty = Log::default();
     let log = world.oracle.logs.get(&table).unwrap_or(&empty);
     let view = View::of(world, process, table, log);
-    fresh::check(&view)?;
-    causal::check(&view, op)?;
-    once::check(&view, op)?;
-    overtaken::check(&view, op)?;
-    resolved::check(world, &view, op)
+    world.filter.apply(fresh::check(&view))?;
+    world.filter.apply(causal::check(&view, op))?;
+    world.filter.apply(once::check(&view, op))?;
+    world.filter.apply(overtaken::check(&view, op))?;
+    world.filter.apply(resolved::check(world, &view, op))
 }
 
 /// Checks the invariants that hold only after everything has settled.
 pub fn check_end(world: &World) -> Checked {
-    members::check(world)?;
-    dropped::check_end(world)?;
-    convergence::check(world)?;
-    whole::check_end(world)?;
-    existed::check(world)?;
-    stores::check(world)?;
-    same_view::check(world)?;
-    survival::check(world)?;
-    hide::check_end(world)?;
-    ledger::check(world)?;
-    watch::check_end(world)?;
-    tombstones::check(world)?;
-    world.check_answered()
+    world.filter.apply(members::check(world))?;
+    world.filter.apply(dropped::check_end(world))?;
+    world.filter.apply(convergence::check(world))?;
+    world.filter.apply(whole::check_end(world))?;
+    world.filter.apply(existed::check(world))?;
+    world.filter.apply(stores::check(world))?;
+    world.filter.apply(same_view::check(world))?;
+    world.filter.apply(survival::check(world))?;
+    world.filter.apply(hide::check_end(world))?;
+    world.filter.apply(ledger::check(world))?;
+    world.filter.apply(watch::check_end(world))?;
+    world.filter.apply(tombstones::check(world))?;
+    world.filter.apply(world.check_answered())
 }
 
 /// Tests if the cluster has settled, so that more waiting cannot change the result of a check.

@@ -9,6 +9,7 @@
 //! older event's to its own.
 
 use super::{Checked, View};
+use crate::violation::Invariant;
 use crate::world::World;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
@@ -38,7 +39,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
                 "{:?} of {key:?} is live, but {:?} is newer and was seen",
                 entry.dot, op.dot
             );
-            return Err(view.violation("C, the newest event wins", text));
+            return Err(view.violation(Invariant::NewestEventWins, text));
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Log, Op};
+use crate::violation::Invariant;
 use tombolo_core::{Dot, Stamp};
 use tombolo_data::Subject;
 
@@ -18,7 +19,7 @@ pub(super) fn check(view: &View<'_>, op: &Op) -> Checked {
     match op.replaces.iter().find(|renewal| !is_deleted(**renewal)) {
         Some(renewal) => {
             let text = format!("{:?} deletes {renewal:?}, whose value no client deleted", op.dot);
-            Err(view.violation("only deleted values overtake their renewals", text))
+            Err(view.violation(Invariant::OvertakenRenewals, text))
         }
         None => Ok(()),
     }

@@ -3,6 +3,7 @@
 
 use super::{Checked, View};
 use crate::process::PausedState;
+use crate::violation::Invariant;
 use tombolo_core::Dot;
 
 impl PausedState {
@@ -22,5 +23,5 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         return Ok(());
     }
     let text = format!("{:?} is paused, held {before:?} and holds {now:?}", view.table);
-    Err(view.violation("a paused table stands still", text))
+    Err(view.violation(Invariant::PausedTableIsStill, text))
 }

@@ -9,6 +9,7 @@
 //! or after its delete (rule 18).
 
 use super::{Checked, View};
+use crate::violation::Invariant;
 use tombolo_core::{Dot, Dots};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
@@ -20,7 +21,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         let removed = || view.process.look(view.table, |t| t.origins().removed_ahead());
         if !dot.is_in(ahead.get_or_insert_with(|| removed().unwrap_or_default())) {
             let text = format!("{dot:?} was replaced by {by:?}, and would be let in");
-            return Err(view.violation("removed ahead", text));
+            return Err(view.violation(Invariant::RemovedAhead, text));
         }
     }
     let admitted = view.process.look(view.table, |t| {
@@ -28,5 +29,6 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         Dot::each(&t.reclaimed().to_dots()).find(is_admitted)
     });
     let Some(dot) = admitted.flatten() else { return Ok(()) };
-    Err(view.violation("removed ahead", format!("{dot:?} is reclaimed, and is not kept out")))
+    Err(view
+        .violation(Invariant::RemovedAhead, format!("{dot:?} is reclaimed, and is not kept out")))
 }

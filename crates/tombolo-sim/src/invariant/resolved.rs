@@ -8,6 +8,7 @@
 
 use super::{Checked, View};
 use crate::oracle::{Cause, Op};
+use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::Dot;
 
@@ -28,7 +29,7 @@ pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
                     "{:?} takes the place of {older:?} and of {:?}, whose writer had seen it",
                     op.dot, newer.dot
                 );
-                return Err(view.violation("causal siblings are no conflict", text));
+                return Err(view.violation(Invariant::CausalSiblings, text));
             }
         }
     }

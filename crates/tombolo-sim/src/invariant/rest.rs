@@ -1,6 +1,7 @@
 //! Idle tables: a tick that skips them has the same effect as a tick that visits every table.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use tombolo_core::{Effect, Notice, TableId};
 
 /// Checks the effects of a tick that looked at all tables, of which some were `resting` before.
@@ -14,7 +15,11 @@ pub(crate) fn check_rest(slot: usize, resting: &[TableId], effects: &[Effect]) -
         None => Ok(()),
         Some(missed) => {
             let text = format!("n{slot} would have missed {missed:?}");
-            Err(Violation { invariant: "tables at rest need no tick", slots: vec![slot], text })
+            Err(Violation {
+                invariant: Invariant::RestingTablesNeedNoTick,
+                slots: vec![slot],
+                text,
+            })
         }
     }
 }

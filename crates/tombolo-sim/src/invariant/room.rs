@@ -9,7 +9,7 @@
 //! A chunk may also take the room of the clear markers that its sender has dropped, if their
 //! members may still arrive. Those go only at the end of the sync.
 
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{JoinState, Replacement, Store, Tables};
 
@@ -50,7 +50,7 @@ pub(crate) fn after(world: &World, process: usize, sender: usize, before: Option
     }
     let text = format!("a chunk has raised {} bytes to {now:?}", before.used);
     Err(Violation {
-        invariant: "a sync keeps to the memory",
+        invariant: Invariant::SyncKeepsToMemory,
         slots: vec![world.procs[process].slot],
         text,
     })

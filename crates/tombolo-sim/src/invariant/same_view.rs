@@ -3,6 +3,7 @@
 
 use super::{Checked, Violation};
 use crate::judge::shown;
+use crate::violation::Invariant;
 use crate::world::World;
 use std::collections::BTreeMap;
 use tombolo_core::TableId;
@@ -26,7 +27,7 @@ pub(super) fn check(world: &World) -> Checked {
                         "n{} shows {expected:?} of {table:?} and n{} shows {found:?}",
                         slots[0], slots[1]
                     );
-                    return Err(Violation { invariant: "the same view", slots, text });
+                    return Err(Violation { invariant: Invariant::SameView, slots, text });
                 }
                 Some(_) => {}
             }

@@ -1,6 +1,6 @@
 //! The shipping store holds exactly the entries of the reference store.
 
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Entry, Store};
 
@@ -19,7 +19,7 @@ pub(super) fn check(world: &World) -> Checked {
             if expected != found {
                 let text = format!("n{} holds {found:?}, not {expected:?}", me.slot);
                 return Err(Violation {
-                    invariant: "the stores agree",
+                    invariant: Invariant::StoresAgree,
                     slots: vec![me.slot],
                     text,
                 });

@@ -7,6 +7,7 @@
 
 use super::loss::is_accounted_for;
 use super::{Checked, View};
+use crate::violation::Invariant;
 use crate::world::World;
 
 pub(super) fn check(world: &World) -> Checked {
@@ -25,7 +26,7 @@ pub(super) fn check(world: &World) -> Checked {
                 }
                 if !is_accounted_for(world, &view, op) {
                     let text = format!("{op:?} was acknowledged and is lost");
-                    return Err(view.violation("acknowledged writes survive", text));
+                    return Err(view.violation(Invariant::AckedWritesSurvive, text));
                 }
             }
         }

@@ -6,6 +6,7 @@
 //! fit their memory limit.
 
 use super::{Checked, Violation};
+use crate::violation::Invariant;
 use crate::world::World;
 use tombolo_core::{Dot, TableId};
 
@@ -49,5 +50,5 @@ fn tombstones(world: &World, process: usize, table: TableId) -> Vec<Dot> {
 
 fn left(slot: usize, text: String) -> Violation {
     let text = format!("n{slot}: {text}");
-    Violation { invariant: "deletes leave nothing behind", slots: vec![slot], text }
+    Violation { invariant: Invariant::DeletesLeaveNothing, slots: vec![slot], text }
 }

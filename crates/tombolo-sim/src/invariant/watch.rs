@@ -9,6 +9,7 @@
 use super::{Checked, Violation};
 use crate::judge::shown;
 use crate::tables::SimTable;
+use crate::violation::Invariant;
 use crate::watcher::Watcher;
 use crate::world::World;
 use std::collections::BTreeSet;
@@ -53,7 +54,7 @@ pub fn check_watcher(world: &World, watcher: &Watcher, at_end: bool) -> Checked 
             let slot = watcher.slot;
             let text = format!("n{slot} shows {shown:?} of {key:?}, and {watcher:?} has {told:?}");
             return Err(Violation {
-                invariant: "a watcher has the table",
+                invariant: Invariant::WatcherHasTable,
                 slots: vec![slot],
                 text,
             });

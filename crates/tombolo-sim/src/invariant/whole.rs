@@ -8,11 +8,11 @@
 use super::{Checked, View, loss};
 use crate::config::SYNC_INTERVAL;
 use crate::oracle::Op;
-use crate::violation::Violation;
+use crate::violation::{Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Incarnation, TableId, VersionVector};
 
-const WHOLE: &str = "transactions are whole";
+const WHOLE: Invariant = Invariant::WholeTransactions;
 
 pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
     // Stricter than the promise: a table goes on saying that it is catching up when it is whole.
@@ -130,7 +130,11 @@ pub(super) fn check_end(world: &World) -> Checked {
         };
         if let Some(table) = me.node.tables().ids().into_iter().find(is_late) {
             let text = format!("n{} is still catching up on {table:?}", me.slot);
-            return Err(Violation { invariant: "catching up ends", slots: vec![me.slot], text });
+            return Err(Violation {
+                invariant: Invariant::CatchingUpEnds,
+                slots: vec![me.slot],
+                text,
+            });
         }
     }
     Ok(())

@@ -5,6 +5,7 @@
 //! tombstones are not checked, because no reader sees them.
 
 use super::{Checked, View};
+use crate::violation::Invariant;
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.value.is_some()) {
@@ -12,7 +13,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         let mut replacers = view.log.replacers(entry.dot).iter();
         if let Some(by) = replacers.find(|by| view.has(**by)) {
             let text = format!("{:?} of {key:?} is live, but {by:?} replaced it", entry.dot);
-            return Err(view.violation("A, no zombie", text));
+            return Err(view.violation(Invariant::NoZombie, text));
         }
     }
     Ok(())

@@ -5,10 +5,11 @@
 
 use super::content::{Content, Effect, Item, Member, Type};
 use super::facts::{Commit, Fact, Facts, Known, Reader, Verdict, What};
+use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of a broken rule, and the details.
-pub(crate) type Broken = (&'static str, String);
+pub(crate) type Broken = (Invariant, String);
 
 /// All transactions of a database that wrote something.
 #[derive(Default, Debug)]
@@ -182,8 +183,8 @@ impl History {
     }
 }
 
-const NOT_WRITTEN: &str = "a removal removes what it saw";
-const STAYS: &str = "what was written stays";
+const NOT_WRITTEN: Invariant = Invariant::RemovalsHold;
+const STAYS: Invariant = Invariant::WritesStay;
 
 impl Key {
     /// Checks a serial key against the sequential model, if it is clear which writes the process
@@ -205,7 +206,7 @@ impl Key {
         if expected.as_ref() == item {
             return Ok(());
         }
-        Err(("one Redis", format!("one Redis would hold {expected:?}")))
+        Err((Invariant::OneRedis, format!("one Redis would hold {expected:?}")))
     }
 
     /// Checks the merge rules.
@@ -237,7 +238,7 @@ impl Key {
         }
         let expiry = self.facts.expiry(reader).filter(|_| item.of != Type::String);
         if let Some(expires) = expiry.filter(|expires| *expires != item.expires) {
-            return Err(("the latest expiry counts", format!("that expiry is {expires:?}")));
+            return Err((Invariant::LatestExpiryCounts, format!("that expiry is {expires:?}")));
         }
         if item.of == Type::List { self.check_order(item) } else { Ok(()) }
     }
@@ -245,7 +246,7 @@ impl Key {
     /// Checks that a list has its elements in the order in which each writer saw them, and none
     /// more often than it was pushed.
     fn check_order(&self, list: &Item) -> Result<(), Broken> {
-        let rule = "lists keep their order";
+        let rule = Invariant::ListOrder;
         let pushes = |name: &str| {
             self.facts.all.iter().filter(|fact| fact.of == Type::List && fact.name == name).count()
         };
@@ -297,13 +298,13 @@ fn check_member(
         return Ok(());
     }
     let rule = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
-        "increments add up"
+        Invariant::IncrementsAddUp
     } else if with(Verdict::Expired).any(explains) {
-        "an expiry covers all members"
+        Invariant::ExpiryCoversMembers
     } else if staying.is_empty() || with(Verdict::Removed).any(explains) {
         NOT_WRITTEN
     } else {
-        "the later value counts"
+        Invariant::LaterValueCounts
     };
     Err((rule, format!("{:?} has the writes {facts:#?}", member.name)))
 }

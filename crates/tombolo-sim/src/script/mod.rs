@@ -86,13 +86,13 @@ use crate::config::Config;
 use crate::network::{Channel, Lane};
 use crate::rng::Rng;
 use crate::tables::WantedWrite;
-use crate::violation::{Checked, Violation};
+use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Declaration, Event, TableId};
 use tombolo_data::{Edit, Expect, Expiry};
 
 /// Name of the violation that a failed command of a script reports.
-const SCRIPT: &str = "the script";
+const SCRIPT: Invariant = Invariant::Script;
 
 /// Plays a script in a world with `nodes` nodes. The error has the violation and the trace.
 pub fn play(nodes: usize, script: &str) -> Result<(), String> {

@@ -3,6 +3,7 @@
 use super::content::{Event, Id, Stream, Streams};
 use crate::model::facts::Known;
 use crate::model::history::Broken;
+use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -79,7 +80,7 @@ pub(crate) struct StreamHistory {
     keys: BTreeMap<String, Key>,
 }
 
-const STAYS: &str = "no entry or group is lost";
+const STAYS: Invariant = Invariant::NoEntryIsLost;
 
 impl StreamHistory {
     /// Records a transaction. `after` is the model after it, with its events.
@@ -161,7 +162,7 @@ impl StreamHistory {
                 && peers.contains(&self.writings[old.at.by].process)
         };
         let text = |old: &Entry| format!("{name} got {old:?} and {new:?}");
-        earlier.iter().find(collides).map_or(Ok(()), |old| Err(("ids do not collide", text(old))))
+        earlier.iter().find(collides).map_or(Ok(()), |old| Err((Invariant::UniqueIds, text(old))))
     }
 
     /// Returns the knowledge that the writer of the event `at` had of the event `of`.
@@ -209,7 +210,7 @@ impl StreamHistory {
             let is_serial =
                 !witness.has_holes && self.is_serial(name, &witness.knows, witness.latest);
             let checked = match is_serial && stream != key.last.as_ref() {
-                true => Err(("one Redis", format!("one Redis would hold {:?}", key.last))),
+                true => Err((Invariant::OneRedis, format!("one Redis would hold {:?}", key.last))),
                 false => self.check_key(witness, key, stream.unwrap_or(&none)),
             };
             checked.map_err(|(rule, text)| (rule, format!("{name} is {stream:?}, but {text}")))?;
@@ -233,10 +234,7 @@ impl StreamHistory {
             // A removal does not tell which of several entries with its id it has seen.
             let is_removed = all.len() == 1 && key.events.iter().any(removes);
             if is_removed || all.iter().all(|it| it.value != *value) {
-                return Err((
-                    "a removal removes what it saw",
-                    format!("{id} has the writes {all:?}"),
-                ));
+                return Err((Invariant::RemovalsHold, format!("{id} has the writes {all:?}")));
             }
         }
         for (at, event) in key.events.iter().filter(|(at, _)| knows(*at)) {
@@ -264,7 +262,7 @@ impl StreamHistory {
         mut from: Id,
         ids: &[Id],
     ) -> Result<(), Broken> {
-        let rule = "XREAD skips nothing";
+        let rule = Invariant::XreadSkipsNothing;
         let all: Vec<Id> = stream.after(from).collect();
         if !all.starts_with(ids) || !witness.has_holes && all != ids {
             return Err((rule, format!("{name} has {all:?}, and gave {ids:?}")));
@@ -330,7 +328,7 @@ impl StreamHistory {
             return Ok(());
         };
         let text = format!("{group} of {name} never delivers {entry:?}; it is {stream:?}");
-        Err(("a group delivers every entry", text))
+        Err((Invariant::GroupDeliversAll, text))
     }
 
     /// Tests if a node that had the record of a `delivery`, and did not have its group yet, has
@@ -382,7 +380,7 @@ impl StreamHistory {
         {
             return Ok(());
         }
-        Err(("each entry counts once", format!("{name} got {added} entries, and is {stream:?}")))
+        Err((Invariant::EntriesCountOnce, format!("{name} got {added} entries, and is {stream:?}")))
     }
 
     /// Returns a key that has had concurrent writers, if there is one.
