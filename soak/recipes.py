@@ -1,7 +1,9 @@
 """Follows the recipes of the docs with TLS and a password, on machines in a network of their own.
 Every command and configuration is read from its page. `./test recipes` installs what this needs.
 
-Usage: recipes.py BINARY
+Usage: recipes.py BINARY SETUP...
+
+A set-up is `three_machines`, `two_machines` or `chart`. The chart needs Helm, and `./test chart` runs it.
 """
 
 import concurrent.futures
@@ -296,9 +298,7 @@ def probe(address, container, request):
 
 def chart(folder):
     """The chart with the TLS of docs/installing.md: pods, probes, Prometheus and the Job."""
-    if not shutil.which("helm"):
-        print("SKIPPED: the chart, because there is no helm")
-        return
+    assert shutil.which("helm"), "helm is missing. Install it: https://helm.sh/docs/intro/install/"
     shell = Shell(folder)
     cluster = Kubernetes(shell)
     cluster.follow(quoted("installing.md", "--from-literal=password"))
@@ -334,13 +334,16 @@ def chart(folder):
 
 def main():
     binary = pathlib.Path(sys.argv[1]).resolve()
+    setups = {it.__name__: it for it in (three_machines, two_machines, chart)}
+    chosen = sys.argv[2:]
+    if not chosen or not set(chosen) <= set(setups):
+        sys.exit(f"recipes: name one or more set-ups after the binary: {', '.join(setups)}")
     folder = enter_own_network(HOSTS)
     (folder / "tombolo").symlink_to(binary)
     os.environ["PATH"] = f"{folder}:{os.environ['PATH']}"
     # The set-ups run side by side, because each mostly waits.
     with concurrent.futures.ThreadPoolExecutor() as pool:
-        runs = {it.__name__: pool.submit(it, folder / it.__name__)
-                for it in (three_machines, two_machines, chart)}
+        runs = {name: pool.submit(setups[name], folder / name) for name in chosen}
     failures = {name: run.exception() for name, run in runs.items() if run.exception()}
     for name, failure in failures.items():
         for log in (folder / name).glob("*.log"):
@@ -349,7 +352,7 @@ def main():
         traceback.print_exception(failure, file=sys.stdout)
     if failures:
         sys.exit(f"recipes: failed: {', '.join(failures)}")
-    print("recipes: passed, with TLS and a password")
+    print(f"recipes: passed, with TLS and a password: {', '.join(chosen)}")
 
 
 if __name__ == "__main__":
