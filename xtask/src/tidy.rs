@@ -5,6 +5,7 @@
 
 mod arrows;
 mod assignments;
+mod boundary;
 mod futures;
 mod imports;
 mod layers;
@@ -75,6 +76,7 @@ pub fn run() -> Result<ExitCode> {
             violations.extend(words::check_rust(file, &code));
             violations.extend(purity::check(file, &code));
             violations.extend(saving::check(file, &code));
+            violations.extend(boundary::check(file, &code));
         }
     }
     // Sorted by place, because the checks run one after the other over all files.

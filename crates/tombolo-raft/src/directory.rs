@@ -21,8 +21,8 @@ pub struct Directory {
 impl Directory {
     /// `lock` keeps other nodes away from `path`. It is dropped with the last user of the
     /// directory: the group, or a thread that reads its log.
-    pub fn new(path: PathBuf, lock: impl Send + Sync + 'static) -> Directory {
-        Directory { path, _lock: Box::new(lock) }
+    pub fn new(path: PathBuf, lock: Box<dyn Send + Sync>) -> Directory {
+        Directory { path, _lock: lock }
     }
 
     /// Reads the seat and the group of this node. `None` if it has never been bound to one.
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn a_lost_identity_is_a_fault_and_a_crash_before_the_first_is_none() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = Directory::new(dir.path().join("strict"), ());
+        let directory = Directory::new(dir.path().join("strict"), Box::new(()));
         assert_eq!(directory.identity().unwrap(), None);
         fs::write(directory.create(1).unwrap().join("log"), "").unwrap();
         assert_eq!(directory.identity().unwrap(), None);

@@ -7,6 +7,7 @@ use crate::replica::Replica;
 use crate::types::{Command, Seat};
 use crate::versions;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use openraft::ReadPolicy;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,8 @@ pub(crate) type Recovery = oneshot::Sender<Result<String, String>>;
 /// One node's part in the group. It does nothing until [`Group::run`].
 pub struct Group {
     pub(crate) name: String,
+    // `network` and `replica` contain types of `openraft`. The `Arc`s keep the destructors of those
+    // types in this crate: see the crate's overview.
     pub(crate) network: Arc<Network>,
     pub(crate) replica: Mutex<Option<Arc<Replica>>>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
@@ -94,7 +97,7 @@ impl Group {
     pub fn unreadable_file(dir: &Path) -> Option<(PathBuf, String)> {
         let look = |file: PathBuf, magic| versions::obstacle(&file, magic).map(|why| (file, why));
         look(dir.join("identity"), versions::IDENTITY).or_else(|| {
-            let directory = Directory::new(dir.to_owned(), ());
+            let directory = Directory::new(dir.to_owned(), Box::new(()));
             let seat = directory.of(directory.identity().ok()??.0);
             look(seat.join("log"), versions::LOG)
                 .or_else(|| look(seat.join("snapshot"), versions::SNAPSHOT))
@@ -250,12 +253,14 @@ impl Group {
 
     /// Returns the reason, with its remedy, why the linked nodes cannot found a group although they
     /// are enough. Waits until they have told their standing.
-    pub async fn refusal(&self) -> Option<String> {
-        self.need();
-        let mut status = self.status.subscribe();
-        // The manager publishes no status while it waits for the first hellos.
-        let _ = status.wait_for(Option::is_some).await;
-        self.refusal.lock().clone()
+    pub fn refusal(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            self.need();
+            let mut status = self.status.subscribe();
+            // The manager publishes no status while it waits for the first hellos.
+            let _ = status.wait_for(Option::is_some).await;
+            self.refusal.lock().clone()
+        })
     }
 
     /// Appends a command to the log. Returns its index once this node has applied it. Without a
@@ -264,10 +269,12 @@ impl Group {
     /// # Errors
     ///
     /// [`Deposed`].
-    pub async fn propose(&self, command: Vec<u8>) -> Result<u64, Deposed> {
-        let replica = self.replica().ok_or(Deposed)?;
-        let written = replica.raft.client_write(Command(command.into())).await;
-        Ok(written.or(Err(Deposed))?.log_id.index)
+    pub fn propose(&self, command: Vec<u8>) -> BoxFuture<'_, Result<u64, Deposed>> {
+        Box::pin(async move {
+            let replica = self.replica().ok_or(Deposed)?;
+            let written = replica.raft.client_write(Command(command.into())).await;
+            Ok(written.or(Err(Deposed))?.log_id.index)
+        })
     }
 
     /// Has a majority confirm that this node leads. Returns an index that it has applied, and that
@@ -276,14 +283,16 @@ impl Group {
     /// # Errors
     ///
     /// [`Deposed`].
-    pub async fn confirm(&self) -> Result<u64, Deposed> {
-        let replica = self.replica().ok_or(Deposed)?;
-        let was_steady = replica.is_clock_steady();
-        match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(read) if was_steady && replica.is_clock_steady() => Ok(read.index()),
-            // Unlike a heartbeat, an entry has no time limit and needs no clock.
-            _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
-        }
+    pub fn confirm(&self) -> BoxFuture<'_, Result<u64, Deposed>> {
+        Box::pin(async move {
+            let replica = self.replica().ok_or(Deposed)?;
+            let was_steady = replica.is_clock_steady();
+            match replica.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+                Ok(read) if was_steady && replica.is_clock_steady() => Ok(read.index()),
+                // Unlike a heartbeat, an entry has no time limit and needs no clock.
+                _ => Ok(replica.raft.write_blank().await.or(Err(Deposed))?.log_id.index),
+            }
+        })
     }
 
     /// Makes this node the only voter of the group, with the state at the end of its log. The other
@@ -292,11 +301,13 @@ impl Group {
     /// # Errors
     ///
     /// The reason for the refusal, with its remedy. Nothing has changed then.
-    pub async fn recover(&self) -> Result<String, String> {
-        let (sender, result) = oneshot::channel();
-        *self.recovery.lock() = Some(sender);
-        self.need();
-        self.roused.notify_one();
-        result.await.unwrap_or_else(|_| Err("another recovery has begun".to_owned()))
+    pub fn recover(&self) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            let (sender, result) = oneshot::channel();
+            *self.recovery.lock() = Some(sender);
+            self.need();
+            self.roused.notify_one();
+            result.await.unwrap_or_else(|_| Err("another recovery has begun".to_owned()))
+        })
     }
 }

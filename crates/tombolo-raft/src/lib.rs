@@ -4,6 +4,26 @@
 //! the snapshots on disk, the calls between nodes, the founding of the group, the choice of its
 //! voters, and the recovery from a lost majority. It does not know what the entries mean: see
 //! [`Host`].
+//!
+//! # `openraft` is compiled only in this crate
+//!
+//! Almost all of `openraft` is generic, so its machine code is generated in the crate that uses it.
+//! Rust also generates the code of an `async fn` in the crate that polls the future, not in the
+//! crate that defines it. For example, if [`Group::run`] were an `async fn`, the crate `tombolo`
+//! would compile that function, every future that it awaits, and with those the Raft algorithm.
+//! That would add about a tenth to the largest crate of the build, after every edit of that crate.
+//!
+//! The public interface therefore follows these rules:
+//!
+//! - No public function is `async`, generic or `#[inline]`, or has `impl Trait` in its signature.
+//!   An asynchronous operation is an ordinary function that returns a boxed future, and callbacks
+//!   are trait objects. The cost is one allocation for each call. `cargo xtask tidy` checks this.
+//! - A public type contains types of `openraft` only behind an `Arc` or a trait object. Otherwise
+//!   their destructors would be generated in each crate that drops the public type. An `Arc` is
+//!   enough because it drops its content in an `#[inline(never)]` function, and even optimised
+//!   builds reuse this crate's instance of such a function.
+//! - A public type that contains types of `openraft` derives no traits, because most derived
+//!   methods are `#[inline]` or generic.
 #![cfg_attr(not(any(test, fuzzing)), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod directory;

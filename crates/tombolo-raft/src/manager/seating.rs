@@ -6,6 +6,7 @@ use crate::network::Condition;
 use crate::replica::Replica;
 use crate::types::{Metrics, Seat};
 use crate::voters::{self, Fitness, Member};
+use futures_util::future::BoxFuture;
 use openraft::{ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,26 +30,28 @@ const CAUGHT_UP: u64 = 256;
 impl Group {
     /// Gives this node's vote to a learner if there is one, and then its lead to another voter.
     /// Returns when that is done or cannot be, after 5 s at most.
-    pub async fn hand_over(&self) {
-        self.is_leaving.store(true, Relaxed);
-        let Some(replica) = self.replica() else { return };
-        self.hurry();
-        let succession = async {
-            while self.awaits_successor(&replica) {
-                sleep(TICK / 20).await;
-            }
-        };
-        let _ = timeout(SUCCESSION, succession).await;
-        replica.raft.runtime_config().elect(false);
-        let mut leader = self.leader();
-        let is_other = |it: &Option<Leader>| it.as_ref().is_some_and(|it| it.tenure.is_none());
-        let transfer = async {
-            if self.transfer(&replica).await {
-                drop(leader.wait_for(is_other).await);
-            }
-        };
-        // After the timeout the others elect a leader as they do after a crash.
-        let _ = timeout(PATIENCE, transfer).await;
+    pub fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.is_leaving.store(true, Relaxed);
+            let Some(replica) = self.replica() else { return };
+            self.hurry();
+            let succession = async {
+                while self.awaits_successor(&replica) {
+                    sleep(TICK / 20).await;
+                }
+            };
+            let _ = timeout(SUCCESSION, succession).await;
+            replica.raft.runtime_config().elect(false);
+            let mut leader = self.leader();
+            let is_other = |it: &Option<Leader>| it.as_ref().is_some_and(|it| it.tenure.is_none());
+            let transfer = async {
+                if self.transfer(&replica).await {
+                    drop(leader.wait_for(is_other).await);
+                }
+            };
+            // After the timeout the others elect a leader as they do after a crash.
+            let _ = timeout(PATIENCE, transfer).await;
+        })
     }
 
     /// Returns true if the other voters still need this node for a change that can be made.

@@ -8,6 +8,7 @@ use crate::replica::Replica;
 use crate::rules::{self, Charter, Standing};
 use crate::status;
 use crate::types::Metrics;
+use futures_util::future::BoxFuture;
 use openraft::storage::RaftLogStorage;
 use std::io;
 use std::sync::Arc;
@@ -17,26 +18,31 @@ use tombolo_platform::random;
 
 impl Group {
     /// Runs this node's part until `stop`, and then closes the files.
-    pub async fn run(self: Arc<Self>, dir: Option<Directory>, stop: impl Future<Output = ()>) {
-        let mut manager = Manager::new(Arc::clone(&self), dir);
-        let resumed = manager.resume().await;
-        manager.survive(resumed).await;
-        manager.reach(Stage::Loaded);
-        let mut stop = std::pin::pin!(stop);
-        loop {
-            let is_needed = self.is_needed.load(Relaxed);
-            if is_needed {
-                let done = manager.tick().await;
-                manager.survive(done).await;
+    pub fn run(
+        self: Arc<Self>,
+        dir: Option<Directory>,
+        mut stop: BoxFuture<'_, ()>,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut manager = Manager::new(Arc::clone(&self), dir);
+            let resumed = manager.resume().await;
+            manager.survive(resumed).await;
+            manager.reach(Stage::Loaded);
+            loop {
+                let is_needed = self.is_needed.load(Relaxed);
+                if is_needed {
+                    let done = manager.tick().await;
+                    manager.survive(done).await;
+                }
+                tokio::select! {
+                    () = &mut stop => break,
+                    () = self.roused.notified() => {}
+                    () = tokio::time::sleep(manager.pause()), if is_needed => {}
+                }
             }
-            tokio::select! {
-                () = &mut stop => break,
-                () = self.roused.notified() => {}
-                () = tokio::time::sleep(manager.pause()), if is_needed => {}
-            }
-        }
-        manager.fault.take().and_then(|fault| fault.check).inspect(|check| check.abort());
-        manager.stop_replica().await;
+            manager.fault.take().and_then(|fault| fault.check).inspect(|check| check.abort());
+            manager.stop_replica().await;
+        })
     }
 }
 

@@ -69,8 +69,8 @@ pub(crate) fn start(
     let running = Arc::clone(&strict);
     engine.runtime().spawn(async move {
         let _ends = running.ended.clone().drop_guard();
-        let stop = running.engine.life().ended();
-        let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), lock));
+        let stop = Box::pin(running.engine.life().ended());
+        let dir = dir.map(|(dir, lock)| Directory::new(dir.join(FOLDER), Box::new(lock)));
         Arc::clone(&running.group).run(dir, stop).await;
     });
     let watched = Arc::clone(&strict);
