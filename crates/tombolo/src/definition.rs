@@ -10,6 +10,7 @@ use crate::typed::{Bag, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
@@ -354,36 +355,55 @@ impl Node {
         definition: impl Into<Definition<'a, H>>,
     ) -> Result<H, CreateError> {
         let definition: Definition<'_, H> = definition.into();
-        let name = definition.name;
-        let mut declaration = definition.declaration();
-        if (declaration.kind == Kind::Bag) != (H::USUAL.kind == Kind::Bag) {
-            return Err(CreateError::Kind(name.to_owned(), declaration.kind));
-        }
-        let is_database = H::USUAL.takes_collections();
-        if is_database && !declaration.takes_collections() {
-            return Err(CreateError::Database(name.to_owned()));
-        }
-        let usual = Declaration { consistency: declaration.consistency, ..H::USUAL };
-        let takes_any = is_database && declaration == usual;
-        let wanted = definition.has_consistency.then_some(declaration.consistency);
-        let fits = |theirs: &Declaration| {
-            takes_any
-                && theirs.takes_collections()
-                && wanted.is_none_or(|wanted| wanted == theirs.consistency)
-        };
-        let span = tracing::debug_span!("open", table = name);
-        let raw = loop {
-            match self.raw_table_with(name, declaration).instrument(span.clone()).await {
-                Err(CreateError::Mismatch(found)) if found.table == name && fits(&found.theirs) => {
-                    declaration = found.theirs;
-                }
-                opened => break opened?,
-            }
-        };
+        let Definition { name, has_consistency, .. } = definition;
+        let raw = self.open_raw(name, definition.declaration(), H::USUAL, has_consistency).await?;
         let handle = H::of(raw.clone(), self).map_err(|it| CreateError::Types(it.to_string()))?;
         check_shapes::<H>(&raw)?;
         // Only now, because a function of other types would replace one that works.
         definition.register(&raw);
         Ok(handle)
+    }
+
+    /// Performs the steps of [`Node::open`] that do not depend on the types of keys and values.
+    /// `usual` is the default declaration of the handle type. `has_consistency` is true if the
+    /// application has chosen the consistency mode in `declaration`.
+    ///
+    /// The function is not generic and returns a boxed future, so that it is compiled once, here.
+    /// As a part of `open`, it would be compiled in the application for each type of table.
+    fn open_raw<'a>(
+        &'a self,
+        name: &'a str,
+        mut declaration: Declaration,
+        usual: Declaration,
+        has_consistency: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<RawTable, CreateError>> + Send + 'a>> {
+        Box::pin(async move {
+            if (declaration.kind == Kind::Bag) != (usual.kind == Kind::Bag) {
+                return Err(CreateError::Kind(name.to_owned(), declaration.kind));
+            }
+            let is_database = usual.takes_collections();
+            if is_database && !declaration.takes_collections() {
+                return Err(CreateError::Database(name.to_owned()));
+            }
+            let usual = Declaration { consistency: declaration.consistency, ..usual };
+            let takes_any = is_database && declaration == usual;
+            let wanted = has_consistency.then_some(declaration.consistency);
+            let fits = |theirs: &Declaration| {
+                takes_any
+                    && theirs.takes_collections()
+                    && wanted.is_none_or(|wanted| wanted == theirs.consistency)
+            };
+            let span = tracing::debug_span!("open", table = name);
+            loop {
+                match self.raw_table_with(name, declaration).instrument(span.clone()).await {
+                    Err(CreateError::Mismatch(found))
+                        if found.table == name && fits(&found.theirs) =>
+                    {
+                        declaration = found.theirs;
+                    }
+                    opened => return opened,
+                }
+            }
+        })
     }
 }
