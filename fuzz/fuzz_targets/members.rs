@@ -93,9 +93,6 @@ impl Victim {
             Ok(Frame::Batch { table, ops }) if knows(table) => {
                 tables.with(table, |table| table.take_in_batch(from, &ops));
             }
-            // A table with fragments takes memory for each, which is no fault.
-            Ok(Frame::Message(Message::Declare { declaration, .. }))
-                if declaration.fragments > 2 => {}
             Ok(Frame::Message(message)) => self.hear(message),
             _ => {}
         }

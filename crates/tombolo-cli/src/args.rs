@@ -480,9 +480,9 @@ pub struct CreateArgs {
     /// bytes, or typed for a table that Rust programs open with their types [default: bytes].
     #[arg(long, value_parser = word::<tombolo::Encoding>)]
     pub encoding: Option<String>,
-    /// Number of fragments that the keys are spread over, for parallel writers [default: 1].
-    #[arg(long, value_name = "COUNT")]
-    pub fragments: Option<u16>,
+    /// Removed in 0.4.0. It is parsed only to tell users so.
+    #[arg(long, hide = true, value_parser = refuse_fragments)]
+    pub fragments: Option<String>,
     /// The rest of the declaration.
     #[command(flatten)]
     pub declared: DeclaredArgs,
@@ -577,4 +577,8 @@ fn ttl(text: &str) -> Result<u64, String> {
     }
     let duration = parse_duration(text).map_err(|error| error + ", or none")?;
     Ok(duration.as_millis() as u64)
+}
+
+fn refuse_fragments(_: &str) -> Result<String, &'static str> {
+    Err(tombolo_server::FRAGMENTS_REMOVED)
 }

@@ -21,7 +21,6 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
     let mut body = json!(declared);
     body["kind"] = json!(args.kind);
     body["encoding"] = json!(args.encoding);
-    body["fragments"] = json!(args.fragments);
     declare(api, "tables/create", &args.table, body)
 }
 

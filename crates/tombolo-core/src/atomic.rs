@@ -144,9 +144,6 @@ pub enum Refused {
     /// A key that the request depends on has changed.
     #[error("a key that the request depends on has changed")]
     Changed,
-    /// The keys of the request lie in different fragments of the table.
-    #[error("the keys lie in different fragments of the table; write them one by one")]
-    Fragments,
     /// The leader or this node has no memory for the writes.
     #[error("the memory is full; delete records, or give every node more memory")]
     Memory,
@@ -161,7 +158,7 @@ pub enum Refused {
 
 impl Refused {
     /// All refusals, in the order of their numbers.
-    pub const ALL: [Refused; 8] = [
+    pub const ALL: [Refused; 7] = [
         Refused::NoProcedure,
         Refused::Panicked,
         Refused::Changed,
@@ -169,7 +166,6 @@ impl Refused {
         Refused::Overdue,
         Refused::TooLarge,
         Refused::Contended,
-        Refused::Fragments,
     ];
 
     /// Returns the place in [`Refused::ALL`], by which the leader of a strict table names it.
@@ -182,7 +178,6 @@ impl Refused {
             Refused::Overdue => 4,
             Refused::TooLarge => 5,
             Refused::Contended => 6,
-            Refused::Fragments => 7,
         }
     }
 }

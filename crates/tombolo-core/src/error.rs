@@ -50,15 +50,15 @@ pub enum DeclareError {
     Dropped(String),
     /// The node has reached its limit of tables.
     #[error(
-        "there is no room for the table {0:?}: a cluster has at most {most} tables, and each \
-         fragment counts as one; drop a table, or keep the records in one that is there",
+        "there is no room for the table {0:?}: a cluster has at most {most} tables; drop a table, \
+         or keep the records in one that is there",
         most = DeclareError::MOST
     )]
     TooMany(String),
 }
 
 impl DeclareError {
-    /// Maximum number of tables that can be declared. Each fragment counts as one table.
+    /// Maximum number of tables that can be declared.
     pub const MOST: usize = 16_384;
 }
 
@@ -137,20 +137,7 @@ pub enum AdminError {
          create another table and move the records"
     )]
     Per(String),
-    /// The number of fragments cannot be altered, because keys would have to move between
-    /// fragments.
-    #[error(
-        "table {table:?} has fragments={ours}, which cannot be altered; \
-         create another table with fragments={wanted} and move the records"
-    )]
-    Fragments {
-        /// The name of the table.
-        table: String,
-        /// The current number of fragments.
-        ours: u16,
-        /// The requested number of fragments.
-        wanted: u16,
-    },
+
     /// The policy names a field that cannot exist. The node machine does not know fields, so its
     /// caller checks them.
     #[error("{0}")]
@@ -199,10 +186,6 @@ impl Declaration {
         }
         if ours.is_strict() != wanted.is_strict() {
             return Err(AdminError::Strict(table));
-        }
-        if ours.fragments != wanted.fragments {
-            let ours = ours.fragments;
-            return Err(AdminError::Fragments { table, ours, wanted: wanted.fragments });
         }
         if ours.policy.per() != wanted.policy.per() {
             return Err(AdminError::Per(table));

@@ -49,7 +49,7 @@ impl fmt::Display for NodeId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u64);
 
-/// A 64-bit hash of the name of a table or fragment. Frames carry it in place of the name.
+/// A 64-bit hash of the name of a table. Frames carry it in place of the name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TableId(pub u64);
 

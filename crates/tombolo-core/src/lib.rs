@@ -30,7 +30,6 @@ mod executed;
 mod expiries;
 mod feed;
 mod foreign;
-mod fragment;
 pub mod glob;
 mod id;
 mod lease;
@@ -47,6 +46,7 @@ mod stability;
 mod store;
 mod sync;
 mod table;
+mod table_name;
 mod time;
 mod word;
 
@@ -63,7 +63,6 @@ pub use entry::{
 };
 pub use error::{AdminError, DeclarationMismatch, DeclareError};
 pub use feed::{ChangeKind, KeyChange, TooOld};
-pub use fragment::{FIRST_LOGGED, fragment_of, full_name, is_full_name, is_table_name, split_name};
 pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};
@@ -93,5 +92,6 @@ pub use sync::{
     SyncReport,
 };
 pub use table::{Arrival, Installed, Limits, Replayed, Table};
+pub use table_name::{FIRST_LOGGED, full_name, is_full_name, is_table_name, split_name};
 pub use time::{Millis, Stamp};
 pub use word::UnknownWord;

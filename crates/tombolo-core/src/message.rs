@@ -342,7 +342,6 @@ pub enum Purpose {
 
 /// The part that `key` falls into when the keys are split into `of` parts, the same on every node.
 pub fn part_of(key: &[u8], of: u32) -> u32 {
-    // Not the hash of `fragment_of`: all keys of one fragment would fall into few parts.
     let hash = key.iter().fold(0, |hash, byte| mix(hash ^ u64::from(*byte)));
     (hash % u64::from(of.max(1))) as u32
 }

@@ -304,7 +304,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     ///
     /// [`Refusal`], if `put` would fail so.
     #[inline]
-    pub fn prepare<'c>(
+    fn prepare<'c>(
         &mut self,
         strings: impl Iterator<Item = (&'c [u8], Option<&'c [u8]>)> + Clone,
     ) -> Result<(), Refusal> {

@@ -96,9 +96,3 @@ pub(crate) struct Selected {
     /// Number by which the table was selected. `None` if it was selected by its name.
     pub(crate) number: Option<u8>,
 }
-
-/// True if a table can serve as a database: it holds any bytes, and one transaction can reach all
-/// keys.
-pub(crate) fn has_keys(table: &RawTable) -> bool {
-    table.declaration().fragments == 1 && !table.is_typed()
-}

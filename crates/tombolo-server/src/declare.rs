@@ -12,6 +12,10 @@ use tombolo::{
 
 use crate::time::unix_millis;
 
+/// The error for the option `fragments` of earlier releases, in every interface that had it.
+pub const FRAGMENTS_REMOVED: &str =
+    "fragments were removed in 0.4.0, because every table is sharded internally; omit the option";
+
 /// Longest wait for a new table whose content has to come from peers first, and for an
 /// operator's write that goes through the leader.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
@@ -44,7 +48,6 @@ pub(crate) struct DeclarationChanges {
     encoding: Option<Encoding>,
     /// Time to live in milliseconds. When a table is altered, 0 removes its time to live.
     pub(crate) ttl: Option<u64>,
-    pub(crate) fragments: Option<u16>,
     /// Memory limit of the table in bytes. In an alteration, 0 removes the limit.
     pub(crate) max_memory: Option<u64>,
 }
@@ -76,8 +79,8 @@ impl DeclarationChanges {
         Declaration { ttl, max_memory, ..self.over(usual) }
     }
 
-    /// Applies the changes to an existing declaration. Kind and fragments are applied too, although
-    /// no table can change them: the node then refuses the alteration, and says why.
+    /// Applies the changes to an existing declaration. The kind is applied too, although
+    /// no table can change it: the node then refuses the alteration, and says why.
     pub(crate) fn over(self, old: Declaration) -> Declaration {
         Declaration {
             kind: self.kind.unwrap_or(old.kind),
@@ -88,7 +91,6 @@ impl DeclarationChanges {
                 Some(0) => None,
                 given => given.map(Duration::from_millis).or(old.ttl),
             },
-            fragments: self.fragments.unwrap_or(old.fragments),
             consistency: self.consistency.unwrap_or(old.consistency),
             max_memory: match self.max_memory {
                 Some(0) => None,
@@ -194,10 +196,7 @@ mod tests {
             DeclarationChanges { ttl: Some(0), ..DeclarationChanges::default() }.over(altered).ttl,
             None
         );
-        let spread = DeclarationChanges { fragments: Some(8), ..DeclarationChanges::default() }
-            .over(new.clone());
-        assert!(spread.to_string().ends_with(" ttl=5ms fragments=8"));
-        assert_eq!(DeclarationChanges::default().over(spread.clone()), spread);
+
         assert_eq!(DeclarationChanges::default().over(new.clone()), new);
         assert!(DeclarationChanges::default().declaration().takes_collections());
     }

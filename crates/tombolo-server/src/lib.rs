@@ -35,4 +35,5 @@ mod socket;
 mod strict;
 mod time;
 
+pub use declare::FRAGMENTS_REMOVED;
 pub use password::Password;

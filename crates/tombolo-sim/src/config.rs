@@ -202,8 +202,7 @@ impl Config {
         self.nodes = self.nodes.max(self.sites + rng.below(3));
         self.rescoping = !self.calm && rng.chance(25);
         for table in &mut self.tables {
-            let zonal =
-                Declaration { consistency: Consistency::Zonal, fragments: 1, ..table.clone() };
+            let zonal = Declaration { consistency: Consistency::Zonal, ..table.clone() };
             if zonal.check().is_ok() && rng.chance(90) {
                 *table = zonal;
             }
@@ -343,7 +342,6 @@ fn some_declaration(rng: &mut Rng) -> Declaration {
         owner_down: if rng.chance(25) { OwnerDown::Hide } else { OwnerDown::Keep },
         merge: if rng.chance(8) { Merge::Hold } else { Merge::Auto },
         ttl: None,
-        fragments: if rng.chance(15) { 2 } else { 1 },
         consistency: if rng.chance(10) && kind != Kind::Bag {
             Consistency::Ordered
         } else {
@@ -386,7 +384,6 @@ fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
 pub(crate) fn some_alteration(rng: &mut Rng, declaration: &Declaration) -> Declaration {
     let mut altered = some_declaration(rng);
     altered.kind = declaration.kind;
-    altered.fragments = declaration.fragments;
     // `per` decides under which key of a bag an object is stored, so it cannot change either.
     if altered.policy.per() != declaration.policy.per() {
         let per = declaration.policy.per().map(str::to_string);

@@ -5,11 +5,11 @@ use crate::world::World;
 use tombolo_core::TableId;
 
 impl World {
-    /// Returns the id of a fragment, in the generation that a process has or would create.
-    pub(crate) fn fragment_id(&self, process: usize, number: usize, fragment: u16) -> TableId {
+    /// Returns the id of a table, in the generation that a process has or would create.
+    pub(crate) fn table_id(&self, process: usize, number: usize) -> TableId {
         let name = World::table_name(number);
         let generation = self.procs[process].node.generation(&name);
-        TableId::of_fragment(&name, generation, fragment)
+        TableId::of_generation(&name, generation)
     }
 
     /// Drops a random table, or creates it again if the process does not have it.

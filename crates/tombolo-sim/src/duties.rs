@@ -129,7 +129,7 @@ impl World {
     pub(crate) fn some_alter(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
         let name = World::table_name(number);
-        let table = self.fragment_id(process, number, 0);
+        let table = self.table_id(process, number);
         let declared = self.procs[process].node.tables().declared(table);
         let Some(declared) = declared else { return };
         let altered = some_alteration(&mut self.rng, &declared);
@@ -153,7 +153,7 @@ impl World {
     /// Pauses a random table, or resumes it if it is paused.
     pub(crate) fn some_pause(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
-        let table = self.fragment_id(process, number, 0);
+        let table = self.table_id(process, number);
         if self.procs[process].paused.contains_key(&table) {
             self.unpause(process, table);
         } else {

@@ -7,7 +7,7 @@ use crate::network::Channel;
 use crate::tables::WantedWrite;
 use crate::violation::Checked;
 use crate::world::World;
-use tombolo_core::{Declaration, Event, Kind, fragment_of};
+use tombolo_core::{Declaration, Event, Kind};
 
 /// Number of rounds in which a cluster without faults must form.
 const WARM_UP: usize = 40;
@@ -189,13 +189,12 @@ impl World {
         let declared = &self.config.tables[number];
         let bag = declared.kind == Kind::Bag;
         let per = declared.policy.per().is_some();
-        let fragment = fragment_of(&[letter], declared.fragments);
         // The key of a bag also contains the object, or the object's second key.
         let object = b'0' + self.rng.below(3) as u8;
         let key: Box<[u8]> = if bag { [letter, object].into() } else { [letter].into() };
         let value = if bag && !per { vec![object] } else { self.some_value() };
         WantedWrite {
-            table: self.fragment_id(process, number, fragment),
+            table: self.table_id(process, number),
             key,
             value: (!delete).then(|| value.into()),
             expires,

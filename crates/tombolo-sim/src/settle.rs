@@ -148,7 +148,7 @@ impl World {
         for process in self.alive() {
             for number in 0..self.config.tables.len() {
                 let name = World::table_name(number);
-                let table = self.fragment_id(process, number, 0);
+                let table = self.table_id(process, number);
                 let declared = self.procs[process].node.tables().declared(table);
                 // `yield_island` has to decide without an operator.
                 let by_itself = declared.is_none_or(|d| d.policy == Policy::YieldIsland);

@@ -26,7 +26,7 @@ impl World {
     /// Makes an ordered table zonal, or a zonal one ordered.
     pub(crate) fn some_rescope(&mut self, process: usize) {
         let number = self.rng.below(self.config.tables.len());
-        let table = self.fragment_id(process, number, 0);
+        let table = self.table_id(process, number);
         let declared = self.procs[process].node.tables().declared(table);
         let Some(old) = declared.filter(Declaration::is_leased) else { return };
         let consistency = if old.is_zonal() { Consistency::Ordered } else { Consistency::Zonal };

@@ -124,7 +124,7 @@ impl World {
         if let Err(DeclareError::Dropped(_)) = restored {
             return;
         }
-        let (_, effects) = restored.expect("its other fragments were declared alike");
+        let (_, effects) = restored.expect("the snapshot has a valid declaration");
         self.procs[process].has_restored = true;
         self.carry_out(process, effects);
         let mut came = Replayed::More;

@@ -125,13 +125,9 @@ impl World {
     /// Creates a world without processes.
     pub fn new(config: Config, rng: Rng, traced: bool) -> World {
         let mut trace = Trace::new(traced);
-        for (number, declaration) in config.tables.iter().enumerate() {
+        for number in 0..config.tables.len() {
             let name = World::table_name(number);
-            trace.name(format!("{:?}", TableId::of(&name)), name.clone());
-            for fragment in 1..declaration.fragments {
-                let id = TableId::of_fragment(&name, 0, fragment);
-                trace.name(format!("{id:?}"), format!("{name}/{fragment}"));
-            }
+            trace.name(format!("{:?}", TableId::of(&name)), name);
         }
         let workload = Workload::new(&mut rng.clone(), config.keys, config.expiry);
         let of_streams = StreamClients::new(&mut rng.clone());

@@ -396,8 +396,7 @@ pub struct SnapshotStatus {
     /// Error of the last attempt to write a snapshot, cleared by the next success. The node keeps
     /// running meanwhile.
     pub error: Option<String>,
-    /// Newest snapshot of each table. For a table with fragments: the oldest fragment's time and
-    /// the total size.
+    /// Newest snapshot of each table.
     pub tables: BTreeMap<String, TableSnapshot>,
 }
 

@@ -27,8 +27,7 @@ pub struct TableStatus {
     /// Checksum of the live records. Equal tables have equal fingerprints.
     #[serde(with = "json::hex")]
     pub fingerprint: u64,
-    /// Version vector: for each member the number of writes taken in without a gap, in all
-    /// fragments together.
+    /// Version vector: for each member the number of writes taken in without a gap.
     #[serde(with = "json::seen")]
     pub seen: Vec<(String, u64)>,
     /// True if the table takes writes.
@@ -85,7 +84,6 @@ struct DeclarationFields {
     merge: Merge,
     #[serde(rename = "ttl_ms", with = "json::maybe_millis")]
     ttl: Option<Duration>,
-    fragments: u16,
     #[serde(with = "json::word")]
     consistency: Consistency,
     max_memory: Option<u64>,
@@ -200,18 +198,6 @@ pub struct LedgerStatus {
     pub limit: usize,
     /// Keys that wait for a decision.
     pub undecided: usize,
-}
-
-impl LedgerStatus {
-    /// Adds the counts of another fragment's ledger.
-    pub fn add(&mut self, other: &LedgerStatus) {
-        self.noted += other.noted;
-        self.kept += other.kept;
-        self.dropped += other.dropped;
-        self.bytes += other.bytes;
-        self.limit += other.limit;
-        self.undecided += other.undecided;
-    }
 }
 
 /// Comparison of a table between all members.

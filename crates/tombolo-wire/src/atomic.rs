@@ -29,7 +29,6 @@ const NO_PROCEDURE: u8 = 4;
 const PANICKED: u8 = 5;
 const CONTENDED: u8 = 6;
 const CHANGED: u8 = 7;
-const FRAGMENTS: u8 = 8;
 const MEMORY: u8 = 9;
 const OVERDUE: u8 = 10;
 const TOO_LARGE: u8 = 11;
@@ -168,7 +167,6 @@ fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
         Refused::Changed => out.push(CHANGED),
-        Refused::Fragments => out.push(FRAGMENTS),
         _ => unreachable!("clippy refuses a reason without an arm"),
     }
 }
@@ -192,7 +190,6 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),
         CHANGED => refused(Refused::Changed),
-        FRAGMENTS => refused(Refused::Fragments),
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),

@@ -1,13 +1,16 @@
 //! Encoding of a table's declaration and its history.
+//!
+//! Links and backups use the same frame, with one difference: see [`Layout`].
 
-use crate::error::Problem;
+use crate::error::{DecodeError, Problem};
+use crate::frame::framed;
 use crate::parts::{read_option, read_table_name, write_option};
 use crate::read::{Read, Reader};
 use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
-    Arguments, Consistency, Declaration, Encoding, Epochs, Evict, Kind, Merge, Message, OwnerDown,
-    Past, Policy, is_full_name,
+    Arguments, Consistency, Declaration, Encoding, Epochs, Evict, Kind, Merge, OwnerDown, Past,
+    Policy, is_full_name,
 };
 
 const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];
@@ -37,8 +40,43 @@ const PAST: usize = 9;
 /// Maximum length of a policy's argument, in bytes.
 const MAX_WORD: usize = 200;
 
+/// The kind of a frame that declares a table.
+pub(crate) const DECLARE: u8 = 2;
+
+/// The two layouts of a declaration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// On links, in snapshots and in the Raft log.
+    Message,
+    /// In backups, whose format is shared with all earlier releases. It has one more number after
+    /// the TTL: up to 0.3.0, the number of fragments of the table. The number is written as 1 and
+    /// ignored when read, because a backup stores the keys of all fragments as those of one table.
+    Backup,
+}
+
+/// Appends the frame that declares a table in a backup.
+pub fn encode_backup_declaration(out: &mut Vec<u8>, name: &str, declaration: &Declaration) {
+    // A table that a restore creates has never been altered, so a backup needs no epochs.
+    let epochs = Epochs::default();
+    framed(out, DECLARE, |out| write_declare(out, Layout::Backup, name, declaration, &epochs));
+}
+
+/// Decodes the frame that declares a table in a backup, into the table's name and declaration.
+///
+/// # Errors
+///
+/// [`DecodeError`] if the frame is anything else.
+pub fn decode_backup_declaration(frame: &[u8]) -> Result<(String, Declaration), DecodeError> {
+    let mut reader = Reader::new("declare", frame);
+    reader.tag("kind of frame", &[(DECLARE, ())])?;
+    let (name, declaration, _) = read_declare(&mut reader, Layout::Backup)?;
+    reader.end()?;
+    Ok((name, declaration))
+}
+
 pub(crate) fn write_declare(
     out: &mut Vec<u8>,
+    layout: Layout,
     name: &str,
     declaration: &Declaration,
     epochs: &Epochs,
@@ -50,7 +88,9 @@ pub(crate) fn write_declare(
     write::tag(out, MERGES, &declaration.merge);
     // 0 encodes "no time to live". A time to live of 0 cannot be declared.
     write::varint(out, declaration.ttl_millis().unwrap_or(0));
-    write::varint(out, declaration.fragments.into());
+    if layout == Layout::Backup {
+        write::varint(out, 1);
+    }
     write::tag(out, CONSISTENCIES, &declaration.consistency);
     // 0 encodes "no memory limit". A limit of 0 bytes cannot be declared.
     write::varint(out, declaration.max_memory.unwrap_or(0));
@@ -63,26 +103,36 @@ pub(crate) fn write_declare(
     write::flag(out, epochs.is_settled());
 }
 
-pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<Message> {
+pub(crate) fn read_declare(
+    reader: &mut Reader<'_>,
+    layout: Layout,
+) -> Read<(String, Declaration, Epochs)> {
     reader.rename("declare");
-    // Struct fields are evaluated in source order, which must match the order of the encoding.
-    Ok(Message::Declare {
-        name: read_table_name(reader, is_full_name)?,
-        declaration: Declaration {
-            kind: reader.tag("kind of table", KINDS)?,
-            policy: read_policy(reader)?,
-            owner_down: reader.tag("owner down", OWNER_DOWNS)?,
-            merge: reader.tag("merge", MERGES)?,
-            ttl: Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero()),
-            // The node checks the range later, and can then name the table in its error.
-            fragments: reader.narrow("fragments")?,
-            consistency: reader.tag("consistency", CONSISTENCIES)?,
-            max_memory: Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0),
-            evict: reader.tag("evict", EVICTS)?,
-            encoding: reader.tag("encoding", ENCODINGS)?,
-        },
-        epochs: read_epochs(reader)?,
-    })
+    let name = read_table_name(reader, is_full_name)?;
+    let kind = reader.tag("kind of table", KINDS)?;
+    let policy = read_policy(reader)?;
+    let owner_down = reader.tag("owner down", OWNER_DOWNS)?;
+    let merge = reader.tag("merge", MERGES)?;
+    let ttl = Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero());
+    if layout == Layout::Backup {
+        reader.varint("unused number")?;
+    }
+    let consistency = reader.tag("consistency", CONSISTENCIES)?;
+    let max_memory = Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0);
+    let evict = reader.tag("evict", EVICTS)?;
+    let encoding = reader.tag("encoding", ENCODINGS)?;
+    let declaration = Declaration {
+        kind,
+        policy,
+        owner_down,
+        merge,
+        ttl,
+        consistency,
+        max_memory,
+        evict,
+        encoding,
+    };
+    Ok((name, declaration, read_epochs(reader)?))
 }
 
 fn write_policy(out: &mut Vec<u8>, policy: &Policy) {

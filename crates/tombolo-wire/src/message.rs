@@ -2,7 +2,7 @@
 
 use crate::atomic::{read_atomic, write_atomic};
 use crate::batch::{BATCH, decode_batch};
-use crate::declaration::{read_declare, write_declare};
+use crate::declaration::{DECLARE, Layout, read_declare, write_declare};
 use crate::dump::{self, DUMP_ASK, DUMP_PART, DumpAsk, DumpPart};
 use crate::frame::framed;
 use crate::op::{OP, decode_op, op_key};
@@ -22,7 +22,6 @@ use tombolo_core::{
     Dot, Dropped, Incarnation, JoinState, Message, Millis, OpRef, TableId, is_table_name,
 };
 
-const DECLARE: u8 = 2;
 const ATTACH: u8 = 3;
 const ACK: u8 = 4;
 const SYNC: u8 = 5;
@@ -178,7 +177,10 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
 /// Reads a message for the core. Fields are evaluated in source order, which is the encoding's.
 fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
     Ok(match kind {
-        DECLARE => read_declare(reader)?,
+        DECLARE => {
+            let (name, declaration, epochs) = read_declare(reader, Layout::Message)?;
+            Message::Declare { name, declaration, epochs }
+        }
         ATTACH => Message::Attach {
             table: read_table(reader.rename("attach"))?,
             seq: read_seq(reader, "seq")?,
@@ -230,7 +232,7 @@ fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
         Message::Declare { name, declaration, epochs } => framed(out, DECLARE, |out| {
-            write_declare(out, name, declaration, epochs);
+            write_declare(out, Layout::Message, name, declaration, epochs);
         }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {

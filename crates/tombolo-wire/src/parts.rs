@@ -62,8 +62,8 @@ pub(crate) fn read_table(reader: &mut Reader<'_>) -> Read<TableId> {
     reader.u64("table").map(TableId)
 }
 
-/// Reads the name of a table, and validates it with `is_name`. A forged name could collide with a
-/// fragment of another table.
+/// Reads the name of a table, and validates it with `is_name`. A forged name could collide with the
+/// full name of another table.
 pub(crate) fn read_table_name(
     reader: &mut Reader<'_>,
     is_name: impl Fn(&str) -> bool,

@@ -29,7 +29,6 @@ const fn typed(kind: Kind) -> Declaration {
         owner_down: OwnerDown::Keep,
         merge: Merge::Auto,
         ttl: None,
-        fragments: 1,
         consistency: Consistency::Eventual,
         max_memory: None,
         evict: Evict::NoEviction,
@@ -198,7 +197,7 @@ impl<'a, H: Handle> Definition<'a, H> {
             }
         }
         // The table may have come from a snapshot or a peer, with conflicts that waited for this.
-        raw.parts().iter().for_each(|part| part.with(|table| table.end_alarms()));
+        raw.shared.with(|table| table.end_alarms());
     }
 }
 

@@ -4,7 +4,7 @@ use crate::codec::Codec;
 use crate::mesh::profile::Profile;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tombolo_core::{ClientLease, LeaseId, fingerprint_of, fragment_of, part_of};
+use tombolo_core::{ClientLease, LeaseId, fingerprint_of, part_of};
 use tombolo_core::{Dot, EntryRef, Incarnation, Kind, Mark, Millis, NodeId, Stamp, TableId};
 use tombolo_wire::hello::Secret;
 
@@ -51,9 +51,7 @@ fn hashes_are_frozen() {
     let check = |name, hash: u64| assert_frozen(name, &hash.to_be_bytes());
     let key = b"a key of more than eight bytes";
     check("table-id", TableId::of("carts").0);
-    check("fragment-id", TableId::of_fragment("carts", 2, 3).0);
     check("incarnation", NodeId { name: "n1".into(), started: 1 }.incarnation().0);
-    check("fragment-of-key", fragment_of(key, u16::MAX).into());
     check("part-of-key", part_of(key, u32::MAX).into());
     check("secret", Secret::from("secret").stretched().derive("purpose"));
     let entry = EntryRef {

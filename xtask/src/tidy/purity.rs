@@ -14,7 +14,7 @@ struct Ban {
     remedy: &'static str,
 }
 
-const BANS: [Ban; 8] = [
+const BANS: [Ban; 7] = [
     Ban {
         within: &[CORE],
         words: &["std::", "SystemTime"],
@@ -54,11 +54,6 @@ const BANS: [Ban; 8] = [
         within: &[DATA, REDIS],
         words: &["tokio", "net::", "socket2", "TcpStream"],
         remedy: "Leave sockets and tasks to the server",
-    },
-    Ban {
-        within: &[DATA, REDIS],
-        words: &["fragment", "fragments", "Fragment", "Fragments"],
-        remedy: "Work on one table, and let the library choose it",
     },
     Ban {
         within: &[
@@ -136,9 +131,8 @@ mod tests {
     }
 
     #[test]
-    fn the_redis_crate_knows_neither_sockets_nor_fragments() {
+    fn the_redis_crate_knows_no_sockets() {
         assert_eq!(count(REDIS, "use std::net::SocketAddr;"), 1);
-        assert_eq!(count(REDIS, "let count = declaration.fragments;"), 1);
     }
 
     #[test]

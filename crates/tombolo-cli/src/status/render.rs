@@ -394,11 +394,7 @@ fn tables(view: &Status) -> Grid<&TableStatus> {
 fn declarations(view: &Status) -> Grid<&TableStatus> {
     Grid::of(in_order(view))
         .column("TABLE", |table| &table.name)
-        .column("KIND", |table| match table.declaration.fragments {
-            // A count of 0 comes from a node whose version has no fragments.
-            0 | 1 => table.declaration.kind.to_string(),
-            count => format!("{} fragments={count}", table.declaration.kind),
-        })
+        .column("KIND", |table| table.declaration.kind)
         .column("CONSISTENCY", |table| table.declaration.consistency)
         .column("POLICY", |table| &table.declaration.policy)
         .column("OWNER DOWN", |table| table.declaration.owner_down)

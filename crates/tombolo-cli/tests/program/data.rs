@@ -27,6 +27,9 @@ fn records_are_written_read_listed_and_deleted() {
     assert_eq!(done(&node, &["get", "user:1"]), "-5 ü\n");
     assert_eq!(done(&node, &["scan", "room:*"]), "room:1\n");
     assert_eq!(done(&node, &["scan", "user:*", "--values"]), "user:1\t-5 ü\n");
+    let output = run(&node, &["create", "tags", "--fragments", "4"]);
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && said.contains("fragments were removed in 0.4.0"), "{said}");
     done(&node, &["create", "tags", "--kind", "bag"]);
     for tag in ["new", "old"] {
         done(&node, &["set", "a", tag, "--table", "tags"]);

@@ -24,7 +24,7 @@ const DATABASES: [&str; 4] = [
 const TABLES: [&str; 9] = [
     "lww POLICY last_writer_wins KIND ordered_set TTL 3000000000000",
     "bag KIND bag",
-    "fragments FRAGMENTS 4",
+    "plain",
     "siblings POLICY merge_only MERGE hold",
     "version POLICY last_version(/v) OWNER_DOWN hide",
     "modified POLICY last_modified",
@@ -127,7 +127,7 @@ fn sample(dir: &Path) -> Node {
     let node = start(dir);
     node.wait_until_ready();
     let run = |commands: &str| ask(&node, commands.split("; "));
-    run("TOMBOLO CREATE fragments; TOMBOLO DROP fragments");
+    run("TOMBOLO CREATE plain; TOMBOLO DROP plain");
     run(OWN_WRITES);
     for table in DATABASES {
         run(&format!("TOMBOLO CREATE {table}; SELECT {}; {WRITES}", name(table)));
@@ -174,7 +174,9 @@ fn compare(node: &Node, folder: &Path) {
         };
         assert_eq!(words(now), words(then), "{folder:?}");
     }
-    assert_eq!(declarations(node), fs::read_to_string(folder.join("tables.txt")).unwrap());
+    // A table that had fragments in 0.2.0 or 0.3.0 is restored as one ordinary table.
+    let tables = fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "");
+    assert_eq!(declarations(node), tables);
 }
 
 fn unpack(folder: &Path) -> TempDir {

@@ -27,10 +27,7 @@ pub struct Declaration {
     /// Time to live of records that are written without an expiry, in whole milliseconds. `None`:
     /// they do not expire.
     pub ttl: Option<Duration>,
-    /// Number of fragments over which the keys are spread, 1 to [`Declaration::MOST_FRAGMENTS`];
-    /// the default is 1. Each fragment is locked, synced and acknowledged separately, so that as
-    /// many threads can write in parallel. Readers see one table.
-    pub fragments: u16,
+
     /// The node that executes a write: the one that was asked, or the leader.
     pub consistency: Consistency,
     /// Memory limit of the records on one node, in bytes. Writes that would exceed the limit are
@@ -44,8 +41,7 @@ pub struct Declaration {
 }
 
 impl Default for Declaration {
-    /// The default: a `set` with `last_writer_wins`, in one fragment, whose records stay when their
-    /// owner is down.
+    /// The default: a `set` with `last_writer_wins`, whose records stay when their owner is down.
     fn default() -> Declaration {
         Declaration {
             kind: Kind::default(),
@@ -53,7 +49,6 @@ impl Default for Declaration {
             owner_down: OwnerDown::default(),
             merge: Merge::default(),
             ttl: None,
-            fragments: 1,
             consistency: Consistency::default(),
             max_memory: None,
             evict: Evict::default(),
@@ -215,9 +210,7 @@ pub enum DeclarationError {
          the objects as one value of a set"
     )]
     BagResolves(Policy),
-    /// A table with fragments cannot be ordered: each fragment would have an order of its own.
-    #[error("a table with consistency={0} has one order, and so one fragment; leave one out")]
-    FragmentsOrdered(Consistency),
+
     /// The sites of a zonal table always have writes that the others lack.
     #[error(
         "consistency=zonal does not go with merge=hold, policy=ignore or policy=yield_island: \
@@ -239,21 +232,11 @@ pub enum DeclarationError {
     /// A bag cannot evict: a key would lose some of its objects and keep the others.
     #[error("kind=bag and evict={0} do not go together: a part of a key's objects would be lost")]
     BagEvicts(Evict),
-    /// The number of fragments is 0 or too high.
-    #[error("a table has 1 to {most} fragments, not {0}", most = Declaration::MOST_FRAGMENTS)]
-    Fragments(u16),
-    /// The declaration has no such fragment.
-    #[error("there is no fragment {fragment} in a table with fragments={of}")]
-    NoFragment {
-        /// The number of the missing fragment.
-        fragment: u16,
-        /// Number of fragments, which count from 0.
-        of: u16,
-    },
+
     /// A peer declares more tables than a cluster can have.
-    #[error("there is no room for more than {most} tables, each fragment counted")]
+    #[error("there is no room for more than {most} tables")]
     NoRoom {
-        /// Maximum number of tables, each fragment counted.
+        /// Maximum number of tables.
         most: usize,
     },
 }
@@ -273,7 +256,6 @@ impl Declaration {
             // seen.
             && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
-            && self.fragments < 2
             && self.ttl_millis().is_none()
     }
 
@@ -299,14 +281,10 @@ impl Declaration {
             (!matches!(self.policy, Policy::LastWriterWins | Policy::Newest), "this policy"),
             (self.owner_down == OwnerDown::Hide, "owner_down=hide"),
             (self.merge == Merge::Hold, "merge=hold"),
-            (self.fragments > 1, "fragments"),
             (self.evict != Evict::NoEviction, "evict"),
         ];
         settings.into_iter().find(|(is_set, _)| *is_set).map(|(_, setting)| setting)
     }
-
-    /// Maximum number of fragments of one table.
-    pub const MOST_FRAGMENTS: u16 = 64;
 
     /// Checks that the declaration is valid.
     pub fn check(&self) -> Result<(), DeclarationError> {
@@ -334,9 +312,6 @@ impl Declaration {
             }
             _ => {}
         }
-        if !(1..=Declaration::MOST_FRAGMENTS).contains(&self.fragments) {
-            return Err(DeclarationError::Fragments(self.fragments));
-        }
         if self.is_leased() && self.kind == Kind::Bag {
             return Err(DeclarationError::BagOrdered(self.consistency));
         }
@@ -345,9 +320,6 @@ impl Declaration {
         }
         if matches!(self.policy, Policy::Resolve(_) | Policy::Lua(_)) && self.kind == Kind::Bag {
             return Err(DeclarationError::BagResolves(self.policy.clone()));
-        }
-        if self.is_leased() && self.fragments > 1 {
-            return Err(DeclarationError::FragmentsOrdered(self.consistency));
         }
         if self.max_memory == Some(0) {
             return Err(DeclarationError::NoMemory);
@@ -361,13 +333,12 @@ impl Declaration {
         Ok(())
     }
 
-    /// True if this declaration can be altered to `other`: kind, encoding, fragments and second key
-    /// stay the same, and both are strict or neither.
+    /// True if this declaration can be altered to `other`: kind, encoding and second key stay the
+    /// same, and both are strict or neither.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
             && self.is_strict() == other.is_strict()
             && self.encoding == other.encoding
-            && self.fragments == other.fragments
             && self.policy.per() == other.policy.per()
     }
 
@@ -390,9 +361,6 @@ impl fmt::Display for Declaration {
         }
         if let Some(ttl) = self.ttl_millis() {
             write!(f, " ttl={ttl}ms")?;
-        }
-        if self.fragments != 1 {
-            write!(f, " fragments={}", self.fragments)?;
         }
         if self.consistency != Consistency::Eventual {
             write!(f, " consistency={}", self.consistency)?;

@@ -25,8 +25,8 @@ pub(super) fn agree(
     declaration: &Declaration,
     epochs: &Epochs,
 ) -> Agreement {
-    let Some(home) = cx.catalog.find(name) else { return Agreement::Mismatch };
-    let known = &cx.catalog[home];
+    let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
+    let known = &cx.catalog[id];
     let fits = known.declaration.can_become(declaration);
     if !epochs.outlasts(declaration, &known.epochs, &known.declaration) {
         let may_give_way = fits || !epochs.is_settled();
@@ -43,7 +43,7 @@ pub(super) fn agree(
     }
     if known.declaration == *declaration && known.epochs.past() == epochs.past() {
         // The declarations are equal. The only new fact is that the declaration is in use.
-        cx.catalog.settle(home);
+        cx.catalog.settle(id);
         return Agreement::Reached;
     }
     if !epochs.knew(&known.declaration) {
@@ -52,6 +52,6 @@ pub(super) fn agree(
     if !fits {
         return Agreement::Replace;
     }
-    cx.adopt(home, declaration, epochs);
+    cx.adopt(id, declaration, epochs);
     Agreement::Reached
 }

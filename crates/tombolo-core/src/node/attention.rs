@@ -32,10 +32,10 @@ impl Attention {
         Attention { awake: BTreeSet::new(), concerned: BTreeSet::new(), turn: 0, last_round: now }
     }
 
-    /// Notes that something happened to these tables.
-    pub(super) fn wake(&mut self, tables: &[TableId]) {
-        self.awake.extend(tables);
-        self.concerned.extend(tables);
+    /// Notes that something happened to a table.
+    pub(super) fn wake(&mut self, id: TableId) {
+        self.awake.insert(id);
+        self.concerned.insert(id);
     }
 
     /// Notes that something happened that concerns `all` tables.

@@ -3,12 +3,12 @@
 use super::host::{NewTable, Tables};
 use crate::declaration::{Declaration, Epochs, OwnerDown};
 use crate::error::{DeclarationMismatch, MOST_DROPPED};
-use crate::fragment;
 use crate::id::{Incarnation, TableId};
 use crate::members::Members;
 use crate::message::{Dropped, Message};
 use crate::roster::Roster;
 use crate::table::Table;
+use crate::table_name::{FIRST_LOGGED, full_name};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -18,19 +18,14 @@ use core::ops::Index;
 
 /// Highest generation number that a node accepts from a peer. The limit keeps a bogus number from
 /// exhausting the range.
-const LAST_GENERATION: u32 = fragment::FIRST_LOGGED - 1;
+const LAST_GENERATION: u32 = FIRST_LOGGED - 1;
 
-/// A table, or a fragment of one. The fragments of a table are always declared equally here, and
-/// are altered and opened together. Only the [`Catalog`] changes these fields.
+/// A declared table. Only the [`Catalog`] changes these fields.
 #[derive(Debug)]
 pub(super) struct Declared {
-    /// The name of the table, the same for all its fragments.
     pub(super) name: String,
     generation: u32,
-    /// The number of the fragment. Fragment 0 represents the whole table in notices.
-    pub(super) fragment: u16,
-    /// The ids of all fragments of the table, its own included.
-    pub(super) fragments: Arc<[TableId]>,
+
     pub(super) declaration: Declaration,
     pub(super) epochs: Epochs,
     pub(super) created: Millis,
@@ -60,7 +55,7 @@ impl Declared {
     /// The message that declares this table to a peer.
     pub(super) fn declare(&self) -> Message {
         Message::Declare {
-            name: fragment::full_name(&self.name, self.generation, self.fragment),
+            name: full_name(&self.name, self.generation),
             declaration: self.declaration.clone(),
             epochs: self.epochs.clone(),
         }
@@ -128,23 +123,18 @@ impl<T: Tables> Catalog<T> {
         self.tables.contains_key(&id)
     }
 
-    /// The id of the first fragment of the table `name`, whether it is declared or not.
+    /// The id of the table `name`, whether it is declared or not.
     pub(super) fn id_of(&self, name: &str) -> TableId {
-        TableId::of_fragment(name, self.generation(name), 0)
+        TableId::of_generation(name, self.generation(name))
     }
 
-    /// The id of the first fragment of the table `name`, if it is declared.
+    /// The id of the table `name`, if it is declared.
     pub(super) fn find(&self, name: &str) -> Option<TableId> {
         // The id is a hash, so two names may have the same.
         Some(self.id_of(name)).filter(|id| self.get(*id).is_some_and(|known| known.name == name))
     }
 
-    /// All fragments of a table, this one included; none if it is not declared.
-    pub(super) fn fragments(&self, id: TableId) -> Arc<[TableId]> {
-        self.get(id).map_or_else(|| Arc::from([]), |known| Arc::clone(&known.fragments))
-    }
-
-    /// Number of tables, with each fragment counted.
+    /// Number of tables.
     pub(super) fn len(&self) -> usize {
         self.tables.len()
     }
@@ -162,17 +152,7 @@ impl<T: Tables> Catalog<T> {
         self.tables.range(first..).chain(self.tables.range(..first)).map(|(id, _)| *id)
     }
 
-    /// Returns true if each later fragment of the table `name` would have an id of its own. Ids are
-    /// hashes, and a hostile peer can choose a name for its hash.
-    pub(super) fn has_ids_for(&self, name: &str, declaration: &Declaration) -> bool {
-        let mut ids = BTreeSet::from([self.id_of(name)]);
-        (1..declaration.fragments).all(|fragment| {
-            let id = TableId::of_fragment(name, self.generation(name), fragment);
-            ids.insert(id) && self.get(id).is_none_or(|known| known.name == name)
-        })
-    }
-
-    /// Creates a table, and returns its fragments.
+    /// Creates a table, and returns its id.
     pub(super) fn add(
         &mut self,
         now: Millis,
@@ -180,35 +160,29 @@ impl<T: Tables> Catalog<T> {
         declaration: &Declaration,
         epochs: &Epochs,
         is_late: bool,
-    ) -> Arc<[TableId]> {
+    ) -> TableId {
         let generation = self.generation(name);
-        let ids = |fragment| TableId::of_fragment(name, generation, fragment);
-        let fragments: Arc<[TableId]> = (0..declaration.fragments).map(ids).collect();
-        // Created in reverse order, so that fragment 0 exists only when all others do.
-        for (fragment, id) in (0..declaration.fragments).zip(fragments.iter().copied()).rev() {
-            self.host.create(NewTable { id, name, generation, fragment, declaration, epochs });
-            self.host.with(id, |table| {
-                table.set_members(self.awaited.clone());
-                table.set_roster(Arc::clone(&self.roster));
-            });
-            let declared = Declared {
-                name: name.into(),
-                generation,
-                fragment,
-                fragments: Arc::clone(&fragments),
-                declaration: declaration.clone(),
-                epochs: epochs.clone(),
-                created: now,
-                is_late,
-                writable: false,
-                mismatches: BTreeMap::new(),
-            };
-            self.tables.insert(id, declared);
-        }
-        fragments
+        let id = self.id_of(name);
+        self.host.create(NewTable { id, name, generation, declaration, epochs });
+        self.host.with(id, |table| {
+            table.set_members(self.awaited.clone());
+            table.set_roster(Arc::clone(&self.roster));
+        });
+        let declared = Declared {
+            name: name.into(),
+            generation,
+            declaration: declaration.clone(),
+            epochs: epochs.clone(),
+            created: now,
+            is_late,
+            writable: false,
+            mismatches: BTreeMap::new(),
+        };
+        self.tables.insert(id, declared);
+        id
     }
 
-    /// Removes one fragment.
+    /// Removes a table.
     pub(super) fn remove(&mut self, id: TableId) {
         self.tables.remove(&id);
         self.host.remove(id);
@@ -223,20 +197,19 @@ impl<T: Tables> Catalog<T> {
         self.tables.get_mut(&id).expect("the table is declared")
     }
 
-    /// Gives one fragment a new declaration.
+    /// Gives a table a new declaration.
     pub(super) fn alter(&mut self, id: TableId, declaration: &Declaration, epochs: &Epochs) {
         let known = self.of(id);
-        assert_eq!(known.fragments.len(), usize::from(declaration.fragments));
         known.declaration.clone_from(declaration);
         known.epochs.clone_from(epochs);
     }
 
     /// Notes that the declaration of a table is in use, here or elsewhere.
-    pub(super) fn settle(&mut self, home: TableId) {
-        self.fragments(home).iter().for_each(|id| self.of(*id).epochs.settle());
+    pub(super) fn settle(&mut self, id: TableId) {
+        self.of(id).epochs.settle();
     }
 
-    /// Lets one fragment accept writes.
+    /// Lets a table accept writes.
     pub(super) fn open(&mut self, id: TableId) {
         let known = self.of(id);
         assert!(!known.writable, "a table opens once");
@@ -313,8 +286,8 @@ impl<T: Tables> Catalog<T> {
         if !is_new || !self.has_room_for_drop(name) {
             return None;
         }
-        let home = self.id_of(name);
+        let id = self.id_of(name);
         self.dropped.insert(name.clone(), *generations);
-        Some(home)
+        Some(id)
     }
 }

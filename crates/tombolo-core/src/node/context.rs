@@ -16,7 +16,6 @@ use crate::message::Message;
 use crate::sync::Aim;
 use crate::time::Millis;
 use alloc::collections::BTreeSet;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// The lower parts of a node. The higher parts get it as an argument.
@@ -71,10 +70,10 @@ impl<T: Tables> Context<T> {
         joined.map(|(_, link)| &link.peer).filter(stays)
     }
 
-    /// Notes that something happened to a table, which may concern all its fragments.
+    /// Notes that something happened to a table.
     pub(super) fn wake(&mut self, id: TableId) {
-        if let Some(known) = self.catalog.get(id) {
-            self.attention.wake(&known.fragments);
+        if self.catalog.has(id) {
+            self.attention.wake(id);
         }
     }
 
@@ -140,41 +139,35 @@ impl<T: Tables> Context<T> {
         });
     }
 
-    /// Creates a table, and declares it to every peer. Returns its fragments.
+    /// Creates a table, and declares it to every peer. Returns its id.
     pub(super) fn add_table(
         &mut self,
         now: Millis,
         name: &str,
         declaration: &Declaration,
         epochs: &Epochs,
-    ) -> Arc<[TableId]> {
-        let fragments = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
-        for id in fragments.iter().copied().rev() {
-            self.tell_unawaited(id, self.doubted());
-            self.catalog.show_owners(id, &self.members);
-            self.declare_to_all(id);
-        }
-        self.attention.wake(&fragments);
-        fragments
+    ) -> TableId {
+        let id = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
+        self.tell_unawaited(id, self.doubted());
+        self.catalog.show_owners(id, &self.members);
+        self.declare_to_all(id);
+        self.attention.wake(id);
+        id
     }
 
-    /// Gives a table a new declaration, in all its fragments. Every peer is informed before the
-    /// first write of the new epoch. That includes the peer that sent the declaration, which must
-    /// learn that both nodes now agree.
-    pub(super) fn adopt(&mut self, home: TableId, declaration: &Declaration, epochs: &Epochs) {
-        self.wake(home);
-        for table in self.catalog.fragments(home).iter().copied() {
-            self.catalog.alter(table, declaration, epochs);
-            self.tell_unawaited(table, self.doubted());
-            // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
-            self.declare_to_all(table);
-            let epochs = epochs.clone();
-            self.effects.push(Effect::Adopt { table, declaration: declaration.clone(), epochs });
-            if table == home {
-                self.effects.notify(Notice::Altered { table, declaration: declaration.clone() });
-            }
-            self.catalog.show_owners(table, &self.members);
-        }
+    /// Gives a table a new declaration. Every peer is informed before the first write of the new
+    /// epoch. That includes the peer that sent the declaration, which must learn that both nodes
+    /// now agree.
+    pub(super) fn adopt(&mut self, table: TableId, declaration: &Declaration, epochs: &Epochs) {
+        self.wake(table);
+        self.catalog.alter(table, declaration, epochs);
+        self.tell_unawaited(table, self.doubted());
+        // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
+        self.declare_to_all(table);
+        let epochs = epochs.clone();
+        self.effects.push(Effect::Adopt { table, declaration: declaration.clone(), epochs });
+        self.effects.notify(Notice::Altered { table, declaration: declaration.clone() });
+        self.catalog.show_owners(table, &self.members);
     }
 
     pub(super) fn declare_to_all(&mut self, id: TableId) {

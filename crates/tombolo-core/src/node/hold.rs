@@ -40,7 +40,7 @@ pub(super) struct Holds {
     held: BTreeMap<(TableId, Incarnation), Held>,
     /// The [adopted](adoption) writes of each table, until every linked peer has them.
     adopted: BTreeMap<TableId, VersionVector>,
-    /// The peers that cannot be rivals, by first fragment: the last one whose writes were adopted,
+    /// The peers that cannot be rivals, by table: the last one whose writes were adopted,
     /// and those for which a merge was decided since.
     sources: BTreeSet<(TableId, Incarnation)>,
     /// True if every table is held apart from islands that come back, to see first what a join
@@ -302,7 +302,7 @@ impl<T: Tables> Holding<'_, T> {
                 other.newcomers.insert(peer);
             }
         }
-        if held.is_apart() && self.cx.catalog[id].fragment == 0 {
+        if held.is_apart() {
             self.cx.effects.notify(Notice::Rejoined { table: id, peer });
         }
         self.tell_table(id);
@@ -315,14 +315,9 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    /// The first fragment of a table, which stands for all.
-    fn home(&self, id: TableId) -> TableId {
-        self.cx.catalog[id].fragments[0]
-    }
-
-    /// Returns true if any fragment of the table is being filled.
+    /// Returns true if the table is being filled.
     fn is_filling(&self, id: TableId) -> bool {
-        self.cx.catalog[id].fragments.iter().any(|id| self.replication.is_filling(self.cx, *id))
+        self.replication.is_filling(self.cx, id)
     }
 
     /// The `seen` that `peer` has reported last.
@@ -375,10 +370,8 @@ impl<T: Tables> Holding<'_, T> {
 
     /// Returns true if this copy has all that `peer` had when the hold began.
     fn has_writes_at_meeting(&self, peer: Incarnation, id: TableId) -> bool {
-        self.unmerged(peer, id).all(|id| {
-            let theirs = self.holds.get(peer, id).and_then(|held| held.theirs.as_ref());
-            theirs.is_some_and(|theirs| self.unseen(id, theirs).is_empty())
-        })
+        let theirs = self.holds.get(peer, id).and_then(|held| held.theirs.as_ref());
+        theirs.is_some_and(|theirs| self.unseen(id, theirs).is_empty())
     }
 
     /// Returns true if this copy has all that `peer` has reported.
@@ -389,10 +382,8 @@ impl<T: Tables> Holding<'_, T> {
     /// Returns true if this copy has all that `peer` and its own sources have reported.
     /// Restored copies that ask each other in a ring would else wait for ever.
     fn has_all_of(&self, peer: Incarnation, id: TableId) -> bool {
-        self.cx.catalog[id].fragments.iter().all(|&id| {
-            let mut peers = self.replication[id].peers().chain([peer]);
-            peers.all(|peer| self.has_reported_writes(peer, id))
-        })
+        let mut peers = self.replication[id].peers().chain([peer]);
+        peers.all(|peer| self.has_reported_writes(peer, id))
     }
 
     /// Handles the end of a table's first sync: towards held peers, the table now represents the
@@ -423,38 +414,22 @@ impl<T: Tables> Holding<'_, T> {
         self.compare(from, id);
     }
 
-    /// Ends a hold if, in every fragment, the peer has all that this copy had when they met, or has
-    /// adopted. The node that is ahead waits for that: only the other knows whose side it takes. A
-    /// table that is being filled joins one peer at a time, because it must not connect islands.
+    /// Ends a hold if the peer has all that this copy had when they met, or has adopted. The node
+    /// that is ahead waits for that: only the other knows whose side it takes. A table
+    /// that is being filled joins one peer at a time, because it must not connect islands.
     fn compare(&mut self, peer: Incarnation, id: TableId) {
         // Two nodes that have not joined belong to no island. If they ended their hold, each would
         // count as being filled, and stay apart from the nodes that have the records.
         if !self.cx.feeds(peer) || self.is_filling(id) {
             return;
         }
-        let has_ours = |id| {
-            let held = self.holds.get(peer, id).filter(|held| {
-                held.theirs.is_some()
-                    && held.stage != Stage::Overriding
-                    && held.shortage().is_none()
-            });
-            held.zip(self.reported(peer, id)).is_some_and(|(held, seen)| seen.includes(&held.mine))
-        };
-        let has_adopted =
-            |id| self.includes_adopted(id, &self.reported(peer, id).unwrap_or_default());
-        if self.holds.has(peer, id)
-            && self.unmerged(peer, id).all(has_ours)
-            && self.cx.catalog[id].fragments.iter().copied().all(has_adopted)
-        {
-            self.cx.catalog.fragments(id).iter().for_each(|id| self.release(peer, *id));
+        let held = self.holds.get(peer, id).filter(|held| {
+            held.theirs.is_some() && held.stage != Stage::Overriding && held.shortage().is_none()
+        });
+        let Some((held, seen)) = held.zip(self.reported(peer, id)) else { return };
+        if seen.includes(&held.mine) && self.includes_adopted(id, &seen) {
+            self.release(peer, id);
         }
-    }
-
-    /// The fragments of a table that `peer` does not replicate. If others have merged already,
-    /// these are about to follow.
-    fn unmerged(&self, peer: Incarnation, id: TableId) -> impl Iterator<Item = TableId> + '_ {
-        let fragments = self.cx.catalog[id].fragments.iter().copied();
-        fragments.filter(move |id| !self.replication[*id].has_peer(peer))
     }
 }
 
@@ -480,10 +455,7 @@ impl<T: Tables> Holding<'_, T> {
             let Some(held) = self.holds.get_mut(peer, id) else { continue };
             if settled {
                 held.stage = Stage::Apart;
-                // One notice per table is enough.
-                if self.cx.catalog[id].fragment == 0 {
-                    self.cx.effects.notify(Notice::Apart { table: id, peer });
-                }
+                self.cx.effects.notify(Notice::Apart { table: id, peer });
             }
             // A preview would miss the conflicts with the writes that are on their way.
             if self.holds.withholds(peer, id) && self.is_changing_sides(id) {
@@ -495,16 +467,16 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    /// Returns true if the hold has lasted so long in every fragment that no message in flight
-    /// could still end it. A peer without other writes is no island, unless it says so.
+    /// Returns true if the hold has lasted so long that no message in flight could still end it.
+    /// A peer without other writes is no island, unless it says so.
     fn is_settled(&self, peer: Incarnation, id: TableId) -> bool {
         // Three intervals leave time for the reports that may end the hold.
         let long = 3 * self.cx.settings.sync_interval;
         let lasts = |held: &Held| held.theirs.is_some() && self.now.since(held.since) >= long;
         !self.is_filling(id)
-            && self.unmerged(peer, id).all(|id| self.holds.get(peer, id).is_some_and(lasts))
+            && self.holds.get(peer, id).is_some_and(lasts)
             && (self.holds.get(peer, id).is_some_and(|held| held.island.is_some())
-                || !self.unmerged(peer, id).all(|id| self.has_reported_writes(peer, id)))
+                || !self.has_reported_writes(peer, id))
     }
 
     /// The island of this node for the table, in its contest with `other`.

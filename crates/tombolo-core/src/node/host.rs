@@ -12,7 +12,7 @@ pub trait Tables {
     /// The store of the tables' records.
     type Store: Store;
 
-    /// Creates an empty table, or a fragment of one. Fragment 0 is created last.
+    /// Creates an empty table.
     fn create(&mut self, new: NewTable<'_>);
 
     /// Removes a table that was dropped, or that never opened.
@@ -41,17 +41,15 @@ pub trait Tables {
     fn with<R>(&self, id: TableId, step: impl FnOnce(&mut Table<Self::Store>) -> R) -> R;
 }
 
-/// The description of a table or fragment to create.
+/// The description of a table to create.
 #[derive(Clone, Copy, Debug)]
 pub struct NewTable<'a> {
-    /// The id of the table or fragment on the wire.
+    /// The id of the table on the wire.
     pub id: TableId,
-    /// The name of the table, the same for all its fragments.
+    /// The name of the table.
     pub name: &'a str,
     /// Number of tables of this name that were dropped before this one.
     pub generation: u32,
-    /// The number of the fragment; an ordinary table has only fragment 0.
-    pub fragment: u16,
     /// The declaration of the table.
     pub declaration: &'a Declaration,
     /// The earlier declarations of the table.

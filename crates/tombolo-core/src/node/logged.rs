@@ -6,7 +6,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The latest declaration of each fragment, by its linked peer and its full name.
+/// The latest declaration of each table, by its linked peer and its full name.
 type SetAside = BTreeMap<(Incarnation, String), (Declaration, Epochs)>;
 
 /// The node machine's knowledge of the log (rule 17).

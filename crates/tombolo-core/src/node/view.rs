@@ -21,12 +21,10 @@ pub struct LinkView {
 /// The node machine's view of a table. The table itself reports on its content.
 #[derive(Clone, Debug)]
 pub struct TableView {
-    /// The id of the table or fragment.
+    /// The id of the table.
     pub id: TableId,
-    /// The name of the table, the same for all its fragments.
+    /// The name of the table.
     pub name: String,
-    /// Number of the fragment, from 0. A table without fragments is fragment 0.
-    pub fragment: u16,
     /// The declaration of the table here.
     pub declaration: Declaration,
     /// True if the table accepts writes.

@@ -10,8 +10,8 @@ pub const NOW: Millis = Millis(1_000);
 
 #[derive(Default)]
 pub struct Memory {
-    /// The tables that were made, by name and fragment.
-    pub made: Vec<(String, u16)>,
+    /// The tables that were made, by name.
+    pub made: Vec<String>,
     pub tables: RefCell<BTreeMap<TableId, Table<BTreeStore>>>,
 }
 
@@ -24,7 +24,7 @@ impl Tables for Memory {
         let table =
             Table::new(me().incarnation(), store, limits, new.declaration, new.epochs.clone());
         assert!(self.tables.get_mut().insert(new.id, table).is_none(), "made twice");
-        self.made.push((new.name.into(), new.fragment));
+        self.made.push(new.name.into());
     }
 
     fn remove(&mut self, id: TableId) {

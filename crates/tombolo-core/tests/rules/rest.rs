@@ -81,16 +81,15 @@ fn ticks_look_only_at_tables_that_something_happened_to() {
 }
 
 #[test]
-fn fragments_count_towards_the_most_tables() {
+fn the_number_of_tables_is_limited() {
     let mut node = begun();
-    let large = Declaration { fragments: 64, ..Declaration::default() };
-    for number in 0..DeclareError::MOST / 64 {
-        let declared = node.create(Millis(0), &format!("t{number}"), large.clone());
+    for number in 0..DeclareError::MOST {
+        let declared = node.create(Millis(0), &format!("t{number}"), Declaration::default());
         declared.expect("there is room");
     }
     let refused = node.create(Millis(0), "one more", Declaration::default());
     assert_eq!(refused.map(drop), Err(DeclareError::TooMany("one more".into())));
-    assert!(node.create(Millis(0), "t0", large).is_ok(), "it is there");
+    assert!(node.create(Millis(0), "t0", Declaration::default()).is_ok(), "it is there");
 }
 
 fn id(name: &str) -> NodeId {

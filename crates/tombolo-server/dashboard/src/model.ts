@@ -86,7 +86,6 @@ export interface Table {
   consistency: "eventual" | "ordered" | "zonal" | "strict";
   policy: string;
   ttl_ms: number | null;
-  fragments: number;
   keys: number;
   bytes: number;
   complete: boolean;

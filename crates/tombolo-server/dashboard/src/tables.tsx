@@ -88,7 +88,6 @@ function declared(table: Table) {
   if (table.consistency === "zonal") parts.push("zonal");
   if (table.encoding === "typed") parts.push("typed");
   if (table.ttl_ms !== null) parts.push(`expires after ${span(table.ttl_ms)}`);
-  if (table.fragments > 1) parts.push(`${table.fragments} fragments`);
   return parts.join(", ");
 }
 

@@ -15,7 +15,6 @@ use super::response::{self, Answer};
 use super::rights::Caller;
 use super::stream::{Sender, stream};
 use super::view::{LiveTable, LiveView, UserView};
-use crate::databases::has_keys;
 
 /// Shortest pause between two events.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -132,7 +131,7 @@ fn live_table(node: &Node, mut status: TableStatus) -> LiveTable {
 
 /// Counts the keys of a table. Its records include each member of a collection.
 fn keys(node: &Node, status: &TableStatus) -> usize {
-    let table = node.raw_table(&status.name).filter(has_keys);
+    let table = node.raw_table(&status.name).filter(|table| !table.is_typed());
     table.map_or(status.records, |table| table.look(|at| at.keys()))
 }
 

@@ -54,6 +54,9 @@ pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {
 }
 
 fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
+    if query.fragments.is_some() {
+        return Err(bad(declare::FRAGMENTS_REMOVED));
+    }
     let mut changes = DeclarationChanges::default();
     let words = [
         (Field::Kind, &query.kind),
@@ -70,7 +73,6 @@ fn changes(query: &DeclareQuery) -> Result<DeclarationChanges, ApiError> {
         }
     }
     changes.ttl = query.ttl_ms.map(declare::check_ttl).transpose().map_err(bad)?;
-    changes.fragments = query.fragments;
     changes.max_memory = query.max_memory;
     Ok(changes)
 }

@@ -247,7 +247,6 @@ fn full_status() -> Status {
         ttl: Some(Duration::from_millis(5)),
         consistency: tombolo::Consistency::Ordered,
         max_memory: Some(300),
-        fragments: 3,
         ..Declaration::default()
     };
     status.paths = vec![build!(PathStatus { peer: "a".into(), problem: "b".into() })];

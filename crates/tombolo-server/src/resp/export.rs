@@ -18,7 +18,6 @@ use tombolo_redis::rdb::{self, Dialect, LEFT_OUT};
 
 use super::libraries::{LIBRARIES, Loaded};
 use super::shared::{Shared, random_id};
-use crate::databases::has_keys;
 
 /// Number of keys after which the next table has its turn.
 const KEYS: usize = 512;
@@ -94,13 +93,13 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
             _ if table.kind() == Kind::Bag && !table.is_empty() => {
                 left_out.push(format!("table {name}: Redis has no bags"));
             }
-            Some(number) if has_keys(&table) => {
+            Some(number) if !table.is_typed() => {
                 let twice = |it| format!("database {it}: its table {name} is database {number}");
                 left_out.extend(numbers.map(twice));
                 numbered.push((number, table.clone()));
             }
             _ if name.starts_with(OWN_TABLES) || table.is_empty() => {}
-            _ if has_keys(&table) => left_out.push(format!("table {name}: it has no number")),
+            _ if !table.is_typed() => left_out.push(format!("table {name}: it has no number")),
             _ => left_out.push(format!("table {name}: Redis clients cannot use it")),
         }
     }

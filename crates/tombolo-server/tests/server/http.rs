@@ -93,6 +93,7 @@ fn tables_are_created_and_altered() {
     refused(create(json!({ "name": "x", "ttl_ms": u64::MAX })), 400, &["too long"]);
     refused(create(json!({ "name": "x", "color": 1 })), 400, &["unknown field `color`", "kind"]);
     refused(create(json!({ "name": "a b" })), 400, &["1 to 100 letters"]);
+    refused(create(json!({ "name": "x", "fragments": 4 })), 400, &["fragments were removed"]);
     refused(create(json!({})), 400, &["missing field `name`"]);
     refused(create(Value::Null), 400, &["missing field `name`"]);
     refused(create(json!(["x"])), 400, &["does not begin with {"]);

@@ -156,23 +156,6 @@ fn a_ttl_counts_in_milliseconds() {
 }
 
 #[test]
-fn a_table_of_several_fragments_is_read_by_ranges_only() {
-    let (server, mut client) = server();
-    client.ask("tombolo create f KIND ordered_set FRAGMENTS 4", "+OK|");
-    client.refused("tombolo create f KIND ordered_set", &["fragments=4", "declare it the same"]);
-    client.refused("tombolo alter f FRAGMENTS 2", &["fragments=4, which cannot be altered"]);
-    client.refused("tombolo create g FRAGMENTS 65", &["1 to 64 fragments, not 65"]);
-    client.ask("select f", "+OK|");
-    let numbers = (0..40).map(|n| format!("{n:02}"));
-    let table = server.node.raw_table("f").unwrap();
-    numbers.clone().for_each(|key| _ = table.insert(key.as_bytes(), b"v", None).unwrap());
-    let read = client.call("tombolo range - +");
-    let read: Vec<_> = read.as_array().unwrap().iter().map(|pair| pair[0].clone()).collect();
-    assert_eq!(read, numbers.clone().map(|n| json!(n)).collect::<Vec<_>>());
-    client.refused("mget 01 02", &["WRONGTYPE", "fragments"]);
-}
-
-#[test]
 fn a_named_table_has_its_number_on_every_node() {
     let servers = pair();
     let [mut one, mut two] = servers.each_ref().map(Server::connect);

@@ -38,8 +38,7 @@ fn a_program_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_pro
         client.ask(r#"eval "return redis.call('incr', 'k')" 0"#, ":2|");
     }
 
-    let call =
-        Call { key: b"", procedure: "seat", argument: b"ada", long: false, unless_changed: &[] };
+    let call = Call { procedure: "seat", argument: b"ada", long: false, unless_changed: &[] };
     let (_, answer) = runtime.block_on(seats.call(call, Ack::All, PATIENCE)).unwrap();
     assert_eq!(*answer, *b"seated");
     servers[1].connect().ask("select seats\r\nget a", "+OK|$3|ada|");

@@ -32,11 +32,8 @@ pub(super) fn check(world: &World) -> Checked {
         }
     }
     let Some(first) = alive.first() else { return Ok(()) };
-    // Inside the core, each fragment is a table of its own.
-    let fragments = world.config.tables.iter().enumerate().flat_map(|(number, declaration)| {
-        (0..declaration.fragments).map(move |fragment| world.fragment_id(*first, number, fragment))
-    });
-    for table in fragments {
+    for number in 0..world.config.tables.len() {
+        let table = world.table_id(*first, number);
         let expected = content(world, *first, table);
         for other in &alive[1..] {
             let found = content(world, *other, table);

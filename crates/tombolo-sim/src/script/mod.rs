@@ -2,7 +2,7 @@
 //!
 //! Each line has one command. `#` begins a comment. Nodes are numbers. All nodes have the same
 //! single table. The invariants are checked after every command, and after every step of a command
-//! that waits. For `put`, `del`, `expect` and `siblings`, a key such as `a@1` is in fragment 1.
+//! that waits.
 //!
 //! | command | effect |
 //! |---|---|
@@ -274,10 +274,6 @@ fn running(world: &World, slot: usize) -> usize {
     world.current[slot].expect("the node runs")
 }
 
-fn fragment_of(world: &World, process: usize, key: &str) -> TableId {
-    world.fragment_id(process, 0, key.split_once('@').map_or(0, |(_, number)| count(number) as u16))
-}
-
 fn lane(word: &str) -> Lane {
     match word {
         "messages" => Lane::Messages,
@@ -291,7 +287,7 @@ fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
     let now = world.local(process);
     let span = words.get(4).map(|word| word.parse::<u64>().expect("a number"));
     let wanted = WantedWrite {
-        table: fragment_of(world, process, words[2]),
+        table: world.table_id(process, 0),
         key: words[2].as_bytes().into(),
         value: (words[0] == "put").then(|| words[3].as_bytes().into()),
         expires: span.map(|span| now.plus(span)),
@@ -340,10 +336,6 @@ fn declaration(words: &[&str]) -> Declaration {
             "consistency" => value.parse().map(|choice| declaration.consistency = choice),
             "merge" => value.parse().map(|choice| declaration.merge = choice),
             "evict" => value.parse().map(|policy| declaration.evict = policy),
-            "fragments" => {
-                declaration.fragments = value.parse().expect("a number");
-                Ok(())
-            }
             other => panic!("{other} is no part of a declaration"),
         };
         read.expect("a word of a declaration");

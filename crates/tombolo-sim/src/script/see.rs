@@ -112,7 +112,7 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
 /// Returns the visible value of a key, or all its visible values.
 fn values(world: &mut World, process: usize, words: &[&str]) -> String {
     let now = world.local(process);
-    let table = super::fragment_of(world, process, words[2]);
+    let table = world.table_id(process, 0);
     let tables = world.procs[process].node.tables();
     let declared = tables.declared(table).expect("the table is there");
     let key = words[2].as_bytes();
@@ -130,7 +130,7 @@ fn values(world: &mut World, process: usize, words: &[&str]) -> String {
 
 fn of_view(world: &World, process: usize, words: &[&str]) -> String {
     let views = world.procs[process].node.table_views();
-    let table = world.fragment_id(process, 0, 0);
+    let table = world.table_id(process, 0);
     let view: Option<&TableView> = views.iter().find(|view| view.id == table);
     let view = view.expect("the table is there");
     match words[0] {
@@ -161,6 +161,6 @@ fn outcomes(world: &World, key: &str, expected: usize) -> Checked {
 }
 
 fn of_table<R>(world: &World, process: usize, look: impl FnOnce(&mut SimTable) -> R) -> R {
-    let table = world.fragment_id(process, 0, 0);
+    let table = world.table_id(process, 0);
     world.procs[process].look(table, look).expect("the table is there")
 }

@@ -311,8 +311,8 @@ fn split_with_bystanders(rng: &mut Rng, nodes: usize, policy: &str, writes: &str
     let pairs = (0..nodes).flat_map(|a| (0..a).map(move |b| (a, b)));
     let mut cuts: Vec<_> = pairs.filter(|(a, b)| islands[*a] != islands[*b]).collect();
     let mut story = format!(
-        "one-step {} \n declare {policy} fragments=2
-         start all \n link all \n wait 100 \n put 0 gone@1 old \n wait 60 \n",
+        "one-step {} \n declare {policy}
+         start all \n link all \n wait 100 \n put 0 gone old \n wait 60 \n",
         rng.below(2) << 20,
     );
     story.extend(cuts.iter().map(|(a, b)| format!("cut {a} {b} \n unlink {a} {b} \n")));
@@ -337,17 +337,16 @@ fn nodes_without_writes_connect_no_islands() {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(4);
         let policy = if rng.chance(50) { "policy=ignore" } else { "policy=newest merge=hold" };
-        let left = format!("left@{}", rng.below(2));
-        let writes = format!("put 0 {left} one \n put 1 right@1 two \n del 1 gone@1");
-        let mut story = split_with_bystanders(rng, nodes, policy, &writes);
+        let writes = "put 0 left one \n put 1 right two \n del 1 gone";
+        let mut story = split_with_bystanders(rng, nodes, policy, writes);
         story += &format!(
             "wait 300 \n held 0 1 \n held 1 0
-             expect 0 right@1 - \n expect 0 gone@1 old \n expect 1 {left} -
+             expect 0 right - \n expect 0 gone old \n expect 1 left -
              approve {} \n wait 300 \n",
             rng.below(nodes),
         );
         for node in 0..nodes {
-            story += &format!("expect {node} {left} one \n expect {node} right@1 two \n");
+            story += &format!("expect {node} left one \n expect {node} right two \n");
             story
                 .extend((0..node).map(|it| format!("joined {it} {node} \n joined {node} {it} \n")));
         }
@@ -361,10 +360,10 @@ fn nodes_without_writes_do_not_mix_islands_that_are_to_yield() {
     for seed in 0..30 {
         let rng = &mut Rng::new(seed);
         let nodes = 3 + rng.below(3);
-        let writes = "put 0 a left \n put 0 l left \n put 1 a right \n put 1 r@1 right";
+        let writes = "put 0 a left \n put 0 l left \n put 1 a right \n put 1 r right";
         let story = split_with_bystanders(rng, nodes, "policy=yield_island", writes) + "whole \n";
-        let left = format!("{story} expect 1 a left \n expect 1 l left \n expect 1 r@1 -");
-        let right = format!("{story} expect 0 a right \n expect 0 r@1 right \n expect 0 l -");
+        let left = format!("{story} expect 1 a left \n expect 1 l left \n expect 1 r -");
+        let right = format!("{story} expect 0 a right \n expect 0 r right \n expect 0 l -");
         tombolo_sim::play(nodes, &left).unwrap_or_else(|_| scenario(nodes, &right));
     }
 }
@@ -461,9 +460,9 @@ fn an_island_that_yields_does_not_grow_by_the_winner_and_strike_back() {
 #[test]
 fn a_chain_of_nodes_whose_ends_keep_writing_is_one_island() {
     let writes: String =
-        (0..40).map(|it| format!("put 0 l v{it} \n put 4 r@1 v{it} \n wait 10 \n")).collect();
+        (0..40).map(|it| format!("put 0 l v{it} \n put 4 r v{it} \n wait 10 \n")).collect();
     let story = format!(
-        "declare policy=ignore fragments=2 \n start all \n link all \n wait 100
+        "declare policy=ignore \n start all \n link all \n wait 100
          cut 0 2 \n cut 0 3 \n cut 0 4 \n cut 1 3 \n cut 1 4 \n cut 2 4 \n wait 40
          {writes}
          put 0 left one \n put 4 right two

@@ -17,10 +17,7 @@ fn dots(origin: Incarnation, seq: u64) -> Dots {
 #[test]
 fn declare_zonal() {
     let zonal = Declaration { consistency: Consistency::Zonal, ..Declaration::default() };
-    check(
-        declare(zonal, Vec::new()),
-        "13000000 02 05 7573657273 01 01 01 01 00 01 03 00 00 00 00 01",
-    );
+    check(declare(zonal, Vec::new()), "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01");
 }
 
 #[test]

@@ -173,7 +173,7 @@ fn declare(declaration: Declaration, past: Vec<Past>) -> Message {
 #[test]
 fn declare_by_default() {
     let message = declare(Declaration::default(), Vec::new());
-    check(message, "13000000 02 05 7573657273 01 01 01 01 00 01 00 00 00 00 00 01");
+    check(message, "12000000 02 05 7573657273 01 01 01 01 00 00 00 00 00 00 01");
 }
 
 #[test]
@@ -185,7 +185,6 @@ fn declare_with_everything() {
         owner_down: OwnerDown::Hide,
         merge: Merge::Hold,
         ttl: Some(Duration::from_millis(300)),
-        fragments: 8,
         consistency: tombolo_core::Consistency::Ordered,
         max_memory: Some(300),
         evict: Evict::VolatileTtl,
@@ -197,7 +196,7 @@ fn declare_with_everything() {
     ];
     check(
         declare(declaration, past),
-        "2f000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 08 01 ac02 07 01 \
+        "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 01 ac02 07 01 \
          02 0102030405060708 01 0a00000000000000 00 01",
     );
 }
@@ -209,21 +208,21 @@ fn every_kind_and_policy() {
         let message = declare(Declaration { kind, ..Declaration::default() }, Vec::new());
         check(
             message,
-            &format!("13000000 02 05 7573657273 {golden} 01 01 01 00 01 00 00 00 00 00 01"),
+            &format!("12000000 02 05 7573657273 {golden} 01 01 01 00 00 00 00 00 00 01"),
         );
     }
     let field = || "/v".to_owned();
     let cases = [
-        (Policy::LastWriterWins, "13", "01"),
-        (Policy::Newest, "13", "02"),
-        (Policy::MergeOnly, "13", "03"),
-        (Policy::LastVersion(Versioned { field: field(), per: None }), "17", "04 02 2f76 00"),
-        (Policy::LastModified { per: None }, "14", "05 00"),
-        (Policy::LastModified { per: Some(field()) }, "17", "05 01 02 2f76"),
-        (Policy::Resolve("carts".to_owned()), "19", "06 05 6361727473"),
-        (Policy::Ignore, "13", "07"),
-        (Policy::YieldIsland, "13", "08"),
-        (Policy::Lua("f@1".to_owned()), "17", "09 03 664031"),
+        (Policy::LastWriterWins, "12", "01"),
+        (Policy::Newest, "12", "02"),
+        (Policy::MergeOnly, "12", "03"),
+        (Policy::LastVersion(Versioned { field: field(), per: None }), "16", "04 02 2f76 00"),
+        (Policy::LastModified { per: None }, "13", "05 00"),
+        (Policy::LastModified { per: Some(field()) }, "16", "05 01 02 2f76"),
+        (Policy::Resolve("carts".to_owned()), "18", "06 05 6361727473"),
+        (Policy::Ignore, "12", "07"),
+        (Policy::YieldIsland, "12", "08"),
+        (Policy::Lua("f@1".to_owned()), "16", "09 03 664031"),
     ];
     for policy in (0..=u8::MAX).filter_map(Policy::numbered) {
         let number = policy.facts().number;
@@ -234,7 +233,7 @@ fn every_kind_and_policy() {
         let message = declare(Declaration { policy, ..Declaration::default() }, Vec::new());
         check(
             message,
-            &format!("{length}000000 02 05 7573657273 01 {golden} 01 01 00 01 00 00 00 00 00 01"),
+            &format!("{length}000000 02 05 7573657273 01 {golden} 01 01 00 00 00 00 00 00 01"),
         );
     }
 }

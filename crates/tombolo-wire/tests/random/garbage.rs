@@ -243,30 +243,28 @@ fn declaration_refused(declaration: &[u8]) -> (&'static str, Problem) {
 
 #[test]
 fn unknown_values_in_a_declaration_are_refused() {
-    let good = b"\x02\x01t\x01\x01\x01\x01\0\x01\0\0\0\0\0\x01";
+    let good = b"\x02\x01t\x01\x01\x01\x01\0\0\0\0\0\0\x01";
     assert!(decode_frame(good, SENDER, &mut Vec::new()).is_ok());
     let cases: [(&[u8], &str); 5] = [
-        (b"\x01\x01\x01\x01\0\x01\0\0\0\x03", "encoding"),
-        (b"\x04\x01\x01\x01\0\x01\0\0", "kind of table"),
-        (b"\x01\x0a\x01\x01\0\x01\0\0", "policy"),
-        (b"\x01\x01\x03\x01\0\x01\0\0", "owner down"),
-        (b"\x01\x01\x01\x03\0\x01\0\0", "merge"),
+        (b"\x01\x01\x01\x01\0\0\0\0\x03", "encoding"),
+        (b"\x04\x01\x01\x01\0\0\0", "kind of table"),
+        (b"\x01\x0a\x01\x01\0\0\0", "policy"),
+        (b"\x01\x01\x03\x01\0\0\0", "owner down"),
+        (b"\x01\x01\x01\x03\0\0\0", "merge"),
     ];
     for (declaration, field) in cases {
         let (refused, problem) = declaration_refused(declaration);
         assert_eq!(refused, field);
         assert!(matches!(problem, Problem::Unknown(3 | 4 | 10)));
     }
-    let (field, problem) = declaration_refused(b"\x01\x05\x02\x01\x01\0\x01\0\0");
+    let (field, problem) = declaration_refused(b"\x01\x05\x02\x01\x01\0\0\0");
     assert_eq!((field, problem), ("second key of the policy", Problem::Unknown(2)));
-    let (field, problem) = declaration_refused(b"\x01\x01\x01\x01\0\x80\x80\x04\0\0");
-    assert_eq!((field, problem), ("fragments", Problem::Unknown(0x1_0000)));
 }
 
 #[test]
 fn a_policy_whose_text_parses_to_another_one_is_refused() {
     let string = |text: &str| [&number(text.len())[..], text.as_bytes()].concat();
-    let end = b"\x01\x01\0\x01\0\0\0\0\0\x01";
+    let end = b"\x01\x01\0\0\0\0\0\0\x01";
     let resolve = |name: &str| [b"\x01\x06", &string(name)[..], end].concat();
     let version = |field: &str, per: &str| {
         [b"\x01\x04", &string(field)[..], b"\x01", &string(per), end].concat()
@@ -302,7 +300,7 @@ fn a_policy_whose_text_parses_to_another_one_is_refused() {
 #[test]
 fn a_table_with_too_many_alterations_is_refused() {
     let altered = |count: usize| {
-        let declaration = b"\x01\x01\x01\x01\0\x01\0\0\0\0";
+        let declaration = b"\x01\x01\x01\x01\0\0\0\0\0";
         [declaration, &number(count)[..], &vec![0; 9 * count], b"\x01"].concat()
     };
     let most = [b"\x02\x01t", &altered(255)[..]].concat();
@@ -310,7 +308,7 @@ fn a_table_with_too_many_alterations_is_refused() {
     let problem = Problem::Many { count: 256, limit: 255 };
     assert_eq!(declaration_refused(&altered(256)), ("epochs", problem));
     assert_eq!(problem.to_string(), "it has 256 items, more than the 255 allowed");
-    let past = b"\x01\x01\x01\x01\0\x01\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
+    let past = b"\x01\x01\x01\x01\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\x02";
     assert_eq!(declaration_refused(past), ("epochs", Problem::Unknown(2)));
 }
 

@@ -91,7 +91,6 @@ fn reply() -> impl Strategy<Value = Reply> {
         });
     let refused = prop_oneof![
         Just(Refused::Changed),
-        Just(Refused::Fragments),
         Just(Refused::TooLarge),
         Just(Refused::Overdue),
         Just(Refused::NoProcedure),
@@ -366,7 +365,7 @@ fn declaration() -> impl Strategy<Value = Declaration> {
     let merge = prop_oneof![Just(Merge::Auto), Just(Merge::Hold)];
     let ttl = option::of(number().prop_map(|ttl| ttl.max(1)));
     let consistency = prop_oneof![Just(Consistency::Eventual), Just(Consistency::Ordered)];
-    let counts = (any::<u16>(), consistency, option::of(1..=u64::MAX));
+    let counts = (consistency, option::of(1..=u64::MAX));
     let evict = prop_oneof![
         Just(Evict::NoEviction),
         Just(Evict::AllKeysLru),
@@ -380,14 +379,13 @@ fn declaration() -> impl Strategy<Value = Declaration> {
     let encoding = prop_oneof![Just(Encoding::Bytes), Just(Encoding::Typed)];
     let parts = (kind, policy(), owner_down, merge, ttl, counts, evict, encoding);
     parts.prop_map(|(kind, policy, owner_down, merge, ttl, counts, evict, encoding)| {
-        let (fragments, consistency, max_memory) = counts;
+        let (consistency, max_memory) = counts;
         Declaration {
             kind,
             policy,
             owner_down,
             merge,
             ttl: ttl.map(std::time::Duration::from_millis),
-            fragments,
             consistency,
             max_memory,
             evict,
@@ -406,8 +404,8 @@ fn epochs() -> impl Strategy<Value = Epochs> {
 pub fn message() -> impl Strategy<Value = Message> {
     let table = || number().prop_map(TableId);
     let report = (table(), incarnation(), vector(), any::<u64>());
-    // The end is the number of a fragment.
-    let table_name = "\\PC{1,30}(\u{1}[1-9])?";
+    // The end is the number of a generation.
+    let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
         2 => (table_name, declaration(), epochs()).prop_map(|(name, declaration, epochs)| {
             Message::Declare { name, declaration, epochs }

@@ -55,7 +55,7 @@ pub enum BackupError {
     },
 }
 
-/// The keys of a table, or of one of its fragments, at one moment; from [`Node::capture`].
+/// The keys of a table at one moment; from [`Node::capture`].
 ///
 /// Writers do not wait. The values that they replace stay in memory until they are read, within the
 /// limits of a [`Backup`](super::Backup).
@@ -84,7 +84,7 @@ impl TableCapture {
 }
 
 impl Node {
-    /// Begins a capture of each fragment of `tables`, in their order and all at one moment. The
+    /// Begins a capture of each of `tables`, in their order and all at one moment. The
     /// call waits until no transaction holds one of the tables.
     ///
     /// The captures have every write to a strict table that was acknowledged before the call.
@@ -113,15 +113,19 @@ impl Node {
         for table in tables {
             self.confirm(table).await?;
         }
-        let parts: Vec<&SharedTable> =
-            tables.iter().flat_map(|table| table.parts()).map(|part| &**part).collect();
-        let (captures, now) = capture_all(&parts)
-            .map_err(|part| BackupError::CatchingUp { table: part.name().to_owned() })?;
-        let begun = |(part, capture): (&SharedTable, Capture)| {
-            let at = if part.is_strict() { part.now() } else { now };
-            TableCapture { name: part.name().to_owned(), capture, at, offset: part.clock_offset() }
+        let tables: Vec<&SharedTable> = tables.iter().map(|table| &*table.shared).collect();
+        let (captures, now) = capture_all(&tables)
+            .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
+        let begun = |(table, capture): (&SharedTable, Capture)| {
+            let at = if table.is_strict() { table.now() } else { now };
+            TableCapture {
+                name: table.name().to_owned(),
+                capture,
+                at,
+                offset: table.clock_offset(),
+            }
         };
-        Ok(parts.into_iter().zip(captures).map(begun).collect())
+        Ok(tables.into_iter().zip(captures).map(begun).collect())
     }
 
     /// Waits until this node has every acknowledged write of a strict table.

@@ -3,9 +3,9 @@
 //! The pieces of different tables alternate, so each begins with the number of its table. Within a
 //! table, the pieces of one key follow each other. No piece spans two blocks.
 
-use crate::snapshot::{Damage, content, message};
+use crate::snapshot::{Damage, content};
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Declaration, Epochs, Message};
+use tombolo_core::Declaration;
 use tombolo_data::saved::Piece;
 
 /// Tags that precede a table and a piece.
@@ -31,11 +31,9 @@ pub(super) enum Item<'a> {
 }
 
 /// Appends a table.
-pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: Declaration) {
+pub(super) fn write_table(out: &mut Vec<u8>, name: &str, declaration: &Declaration) {
     out.push(TABLE);
-    // Save no epochs: a table that a restore creates has never been altered.
-    let declare = Message::Declare { name: name.into(), declaration, epochs: Epochs::default() };
-    tombolo_wire::encode_message(out, &declare);
+    tombolo_wire::encode_backup_declaration(out, name, declaration);
 }
 
 /// Appends what precedes a piece of the table with this number.
@@ -47,15 +45,17 @@ pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
 /// Decodes the first item in `bytes`. Returns it with the remaining bytes.
 pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     match bytes.split_first() {
-        Some((&TABLE, rest)) => match message(rest)? {
-            Some((Message::Declare { name, declaration, .. }, rest)) => {
-                Ok((Item::Table(name, declaration), rest))
-            }
-            _ => Err(content("a table has no declaration")),
-        },
+        Some((&TABLE, rest)) => read_table(rest),
         Some((&PIECE, rest)) => read_piece(rest).ok_or_else(|| content("a key is malformed")),
         _ => Err(content("something is neither a table nor a key")),
     }
+}
+
+fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
+    let frame = tombolo_wire::split(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
+    let (frame, length) = frame.ok_or_else(|| content("a table has no declaration"))?;
+    let (name, declaration) = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
+    Ok((Item::Table(name, declaration), &bytes[length..]))
 }
 
 fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {

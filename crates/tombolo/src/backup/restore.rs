@@ -212,12 +212,14 @@ impl Restore {
     async fn confirm(&self, targets: &[Target]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
-        let parts = tables.filter(|table| !table.is_strict()).flat_map(|table| table.parts());
-        let wanted: Vec<_> = parts.map(|part| (part, part.peek(|table| table.seen()))).collect();
+        let tables = tables.filter(|table| !table.is_strict()).map(|table| &table.shared);
+        let wanted: Vec<_> =
+            tables.map(|table| (table, table.peek(|table| table.seen()))).collect();
         let begun = current().steady();
         loop {
             let mut lacking = self.node.engine().driver().other_members();
-            lacking.retain(|(peer, _)| wanted.iter().any(|(part, seen)| lacks(part, *peer, seen)));
+            lacking
+                .retain(|(peer, _)| wanted.iter().any(|(table, seen)| lacks(table, *peer, seen)));
             let names = lacking.into_iter().map(|(_, name)| name);
             let is_up = |name: &String| {
                 self.up.contains(name) || self.node.engine().mesh().named(name).is_some()
@@ -234,9 +236,9 @@ impl Restore {
     }
 }
 
-/// Returns true unless `peer` is known to have every write of a fragment that `seen` covers.
-fn lacks(part: &SharedTable, peer: Incarnation, seen: &VersionVector) -> bool {
-    part.peek(|table| seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq })))
+/// Returns true unless `peer` is known to have every write of a table that `seen` covers.
+fn lacks(table: &SharedTable, peer: Incarnation, seen: &VersionVector) -> bool {
+    table.peek(|table| seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq })))
 }
 
 impl Node {

@@ -7,7 +7,6 @@ use crate::model::debug_as;
 use crate::node::Node;
 use crate::snapshot::{Content, Writer};
 use std::collections::VecDeque;
-use std::iter::repeat_n;
 use tombolo_data::saved::Saving;
 
 /// Number of keys after which the next table has its turn.
@@ -25,14 +24,14 @@ const KEYS: usize = 512;
 pub struct Backup {
     /// The container; `None` after its end.
     writer: Option<Writer>,
-    /// The fragments that have keys left. They take turns, so that none piles up replaced values.
+    /// The tables that have keys left. They take turns, so that none piles up replaced values.
     sources: VecDeque<Source>,
     out: Vec<u8>,
 }
 
 debug_as!(Backup, backup, unfinished: backup.sources.len());
 
-/// One fragment of a table.
+/// A table that is being saved.
 struct Source {
     /// The number of the table in the file.
     number: u32,
@@ -42,7 +41,7 @@ struct Source {
 }
 
 impl Source {
-    /// Saves some keys, or a piece of a large one. Returns false at the end of the fragment.
+    /// Saves some keys, or a piece of a large one. Returns false at the end of the table.
     fn save(&mut self, writer: &mut Writer, out: &mut Vec<u8>) -> Result<bool, BackupError> {
         let Source { number, capture, saving } = self;
         if let Some(rest) = saving.take() {
@@ -112,9 +111,8 @@ impl Node {
         let mut tables = self.raw_tables();
         tables.retain(|table| only.is_none_or(|only| table.name() == only));
         let captures = self.capture(&tables).await?;
-        let numbers = (0..).zip(&tables).flat_map(|(at, table)| repeat_n(at, table.parts().len()));
         let source = |(number, capture)| Source { number, capture, saving: None };
-        let sources = numbers.zip(captures).map(source).collect();
+        let sources = (0..).zip(captures).map(source).collect();
         let header = Header {
             cluster: self.engine().admission().local().cluster().to_owned(),
             node: self.name().to_owned(),
@@ -125,7 +123,7 @@ impl Node {
         let mut writer = Writer::new(Content::Backup, &mut out);
         writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
         for table in &tables {
-            format::write_table(writer.raw(), table.name(), table.declaration());
+            format::write_table(writer.raw(), table.name(), &table.declaration());
             writer.settle(&mut out);
         }
         Ok(Backup { writer: Some(writer), sources, out })

@@ -38,8 +38,8 @@ pub(super) struct Target {
     /// The key whose pieces are arriving. It is written only once all are here, so that a file
     /// which ends early leaves no key half replaced.
     open: Option<Open>,
-    /// Pieces that wait for their transaction, for each fragment.
-    unwritten: Vec<Pieces>,
+    /// Pieces that wait for their transaction.
+    unwritten: Pieces,
     ack: Ack,
 }
 
@@ -50,7 +50,7 @@ struct Open {
 }
 
 /// Encoded pieces of keys.
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Pieces {
     bytes: Vec<u8>,
     writes: usize,
@@ -63,14 +63,13 @@ impl Target {
         dry_run: bool,
         exact: bool,
     ) -> Target {
-        let fragments = table.as_ref().map_or(0, |table| table.parts().len());
         Target {
             report,
             table,
             dry_run,
             saved: exact.then(HashSet::new),
             open: None,
-            unwritten: vec![Pieces::default(); fragments],
+            unwritten: Pieces::default(),
             ack: Ack::All,
         }
     }
@@ -116,7 +115,7 @@ impl Target {
         }
         if matches!(found, Found::Missing | Found::Different) {
             for pieces in open.pieces {
-                self.write(piece.key, pieces).await?;
+                self.write(pieces).await?;
             }
         }
         Ok(())
@@ -140,9 +139,8 @@ impl Target {
         let Some(table) = &self.table else {
             return Comparison::begin(piece, Value::Missing, false, now());
         };
-        let part = table.part(piece.key);
-        let has_ttl = part.rules().ttl.is_some();
-        part.look(|at| {
+        let has_ttl = table.shared.rules().ttl.is_some();
+        table.look(|at| {
             let now = tombolo_data::time::millis_at(at.now());
             at.value(piece.key, |held| Comparison::begin(piece, held, has_ttl, now))
         })
@@ -161,7 +159,7 @@ impl Target {
                 self.report.deleted += 1;
                 let mut delete = Pieces { bytes: Vec::new(), writes: 1 };
                 Saving::begin(&key, Value::Missing, &mut delete.bytes);
-                self.write(&key, delete).await?;
+                self.write(delete).await?;
             }
             cursor = next;
             if cursor == 0 {
@@ -171,31 +169,24 @@ impl Target {
         }
     }
 
-    /// Adds pieces of `key` to the next transaction of its fragment, and runs that once it is full.
-    async fn write(&mut self, key: &[u8], pieces: Pieces) -> Result<(), RestoreError> {
-        let Some(table) = self.table.as_ref().filter(|_| !self.dry_run) else { return Ok(()) };
-        let fragment = usize::from(table.part(key).fragment());
-        let unwritten = &mut self.unwritten[fragment];
-        unwritten.bytes.extend(pieces.bytes);
-        unwritten.writes += pieces.writes;
-        if unwritten.writes >= WRITES || unwritten.bytes.len() >= BYTES {
-            self.commit(fragment).await?;
+    /// Adds pieces to the next transaction, and runs that once it is full.
+    async fn write(&mut self, pieces: Pieces) -> Result<(), RestoreError> {
+        if self.dry_run {
+            return Ok(());
+        }
+        self.unwritten.bytes.extend(pieces.bytes);
+        self.unwritten.writes += pieces.writes;
+        if self.unwritten.writes >= WRITES || self.unwritten.bytes.len() >= BYTES {
+            self.flush().await?;
         }
         Ok(())
     }
 
     /// Writes all pieces that wait.
     pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
-        for fragment in 0..self.unwritten.len() {
-            self.commit(fragment).await?;
-        }
-        Ok(())
-    }
-
-    async fn commit(&mut self, fragment: usize) -> Result<(), RestoreError> {
-        let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten[fragment]);
+        let Pieces { bytes, .. } = std::mem::take(&mut self.unwritten);
         let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
-        match table.restore_pieces(&table.parts()[fragment], &bytes, self.ack, WAIT).await {
+        match table.restore_pieces(&bytes, self.ack, WAIT).await {
             Ok(()) => {}
             // Acknowledgements only keep the send queues short. A peer that is too slow for that
             // gets the rest by a sync, and the end of the restore waits for it.

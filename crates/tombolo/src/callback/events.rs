@@ -42,8 +42,7 @@ pub enum NodeEvent {
         /// Reason why the policy does not decide.
         cause: String,
     },
-    /// A sync of a table with a peer is complete. A table with several fragments has one such event
-    /// for each of them.
+    /// A sync of a table with a peer is complete.
     Synced {
         /// Name of the table.
         table: String,

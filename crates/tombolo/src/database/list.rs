@@ -91,7 +91,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
                 flag(&place, result.ok_or(WriteError::Lost)?)
             },
             move |(place, bytes), options, within| {
-                let elements = within.look(&place.raw, &place.key, |at| read(&place, at))?;
+                let elements = within.look(&place.raw, |at| read(&place, at))?;
                 let ops = ops(&place, bytes?, elements, options);
                 flag(&place, within.apply(&place.raw, &ops, options)?.ok_or(WriteError::Lost)?)
             },

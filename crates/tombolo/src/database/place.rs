@@ -87,7 +87,7 @@ impl Place {
         source: &impl Source,
         of: CollectionType,
     ) -> Result<Members, ReadError> {
-        let found = source.look(&self.raw, &self.key, |at| at.members(&self.key, of));
+        let found = source.look(&self.raw, |at| at.members(&self.key, of));
         found.or(Err(ReadError::OtherType))
     }
 
@@ -97,7 +97,7 @@ impl Place {
         source: &impl Source,
     ) -> Result<Option<T>, ReadError> {
         let decode = |text: Option<Text<'_>>| text.map(|text| self.decode(text.bytes()));
-        let found = source.look(&self.raw, &self.key, |at| at.string(&self.key, decode));
+        let found = source.look(&self.raw, |at| at.string(&self.key, decode));
         Ok(found.or(Err(ReadError::OtherType))?.transpose()?)
     }
 

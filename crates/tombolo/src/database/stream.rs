@@ -249,7 +249,7 @@ async fn give(
 }
 
 fn stored(place: &Place, source: &impl Source) -> Result<tombolo_data::Stream, ReadError> {
-    source.look(&place.raw, &place.key, |at| at.stream(&place.key)).or(Err(ReadError::OtherType))
+    source.look(&place.raw, |at| at.stream(&place.key)).or(Err(ReadError::OtherType))
 }
 
 fn decode<'w, K: DeserializeOwned, V: DeserializeOwned>(

@@ -26,7 +26,7 @@ impl Engine {
         self.carry_out(node, effects);
     }
 
-    /// Declares a table, and returns its first fragment. `None` if only the log of the strict
+    /// Declares a table, and returns it. `None` if only the log of the strict
     /// tables can create it, or if a table of that log is still in its way.
     pub(crate) fn create(
         self: &Arc<Self>,
@@ -60,14 +60,11 @@ impl Engine {
         Ok(self.table(id))
     }
 
-    /// Returns the views of all fragments of a table. None if it is withdrawn.
-    pub(crate) fn views_of(&self, table: &SharedTable) -> Vec<TableView> {
+    /// Returns the view of a table. `None` if the table is withdrawn.
+    pub(crate) fn view_of(&self, table: &SharedTable) -> Option<TableView> {
         let node = self.driver.lock();
-        match node.declared(table.id()) {
-            _ if table.is_withdrawn() => Vec::new(),
-            Some(_) => node.views_of(table.declared_name()),
-            None => vec![self.view_of_logged(table)],
-        }
+        let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_logged(table));
+        (!table.is_withdrawn()).then(view)
     }
 
     /// Returns the view of a strict table, which all nodes have by their log.
@@ -75,7 +72,6 @@ impl Engine {
         TableView {
             id: table.id(),
             name: table.name().to_owned(),
-            fragment: 0,
             declaration: (*table.declaration()).clone(),
             writable: table.is_writable(),
             missing: Vec::new(),
@@ -119,9 +115,8 @@ impl Engine {
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
-                        if table.fragment() == 0 {
-                            tracing::info!(table = table.name(), "the table accepts writes");
-                        }
+
+                        tracing::info!(table = table.name(), "the table accepts writes");
                     }
                 }
                 Effect::Adopt { table, declaration, epochs } => {

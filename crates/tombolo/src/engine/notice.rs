@@ -175,12 +175,11 @@ impl Engine {
         self.remember(id, incarnation, report);
         let name = table.clone();
         self.callbacks.tell(NodeEvent::Synced { table: name, peer, brought, removed, conflicts });
-        // Use another task, because the caller holds the node's lock, which `views_of` needs.
+        // Use another task, because the caller holds the node's lock, which `view_of` needs.
         let engine = Arc::clone(self);
         self.life.runtime().spawn(async move {
-            let fragments = engine.table(id).map(|it| engine.views_of(&it)).unwrap_or_default();
-            let is_there = !fragments.is_empty();
-            if is_there && fragments.iter().all(|view| view.missing.is_empty()) {
+            let view = engine.table(id).and_then(|it| engine.view_of(&it));
+            if view.is_some_and(|view| view.missing.is_empty()) {
                 engine.callbacks.tell(NodeEvent::Complete { table });
             }
         });

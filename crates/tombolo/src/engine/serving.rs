@@ -26,8 +26,7 @@ impl Engine {
             Served::Reply(reply) => return self.reply(table.id(), asker, (id, attempt), reply),
             Served::Stale => return,
             Served::Done { dot, told, lost } => {
-                let fragment = table.fragment();
-                (Receipt { origin: dot.origin, fragment, seq: dot.seq }, told, lost)
+                (Receipt { origin: dot.origin, seq: dot.seq }, told, lost)
             }
         };
         self.mesh().schedule_flush();

@@ -68,10 +68,7 @@ pub enum WriteError {
     /// the feature `raw` fail so.
     #[error("the write needs the leader, which is another node or busy; send it there")]
     NotLeader,
-    /// The keys lie in different fragments of the table, which cannot be written in one step.
-    /// Declare the table without fragments, or write the keys one by one.
-    #[error("the keys lie in different fragments of the table; write them one by one")]
-    Fragments,
+
     /// The write depends on a key with concurrent values, and the table's resolver or version
     /// function has not decided them: it is missing on this node, has panicked, hangs, or keeps
     /// both, as `merge_only` does. Try again, or replace all values by a plain write or

@@ -32,12 +32,11 @@ pub enum Ack {
 /// Name of one write: the process that made it, and its sequence number.
 ///
 /// Of two writes of one process to one table, the later one compares greater. A node that has it
-/// has the earlier one, too. Receipts of different processes or fragments do not compare.
+/// has the earlier one, too. Receipts of different processes do not compare.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Receipt {
     #[serde(serialize_with = "to_hex", deserialize_with = "from_hex")]
     pub(crate) origin: Incarnation,
-    pub(crate) fragment: u16,
     #[serde(rename = "sequence")]
     pub(crate) seq: u64,
 }
@@ -53,7 +52,7 @@ fn from_hex<'de, D: Deserializer<'de>>(from: D) -> Result<Incarnation, D::Error>
 
 impl PartialOrd for Receipt {
     fn partial_cmp(&self, other: &Receipt) -> Option<Ordering> {
-        let comparable = (self.origin, self.fragment) == (other.origin, other.fragment);
+        let comparable = self.origin == other.origin;
         comparable.then(|| self.seq.cmp(&other.seq))
     }
 }
@@ -68,12 +67,7 @@ impl Receipt {
         Dot { origin: self.origin, seq: self.seq }
     }
 
-    /// Fragment of the table that was written, from 0. A table without fragments has only that one.
-    pub fn fragment(&self) -> u16 {
-        self.fragment
-    }
-
-    /// Sequence number among the writes of the writing process to the fragment, from 1.
+    /// Sequence number among the writes of the writing process to the table, from 1.
     pub fn sequence(&self) -> u64 {
         self.seq
     }
@@ -86,7 +80,7 @@ pub struct Acked {
     /// Peers that have the write.
     pub by: Arc<[String]>,
     /// Receipt of the write, or of the last of several, to wait for more nodes. `None` if there was
-    /// nothing to delete, so that nothing was written. It covers only the writes to its fragment.
+    /// nothing to delete, so that nothing was written.
     pub receipt: Option<Receipt>,
 }
 

@@ -20,8 +20,8 @@ pub struct Admin<'n> {
 }
 
 impl<'n> Admin<'n> {
-    /// Alters the declaration of a table while the cluster runs: everything except its kind, its
-    /// encoding and its number of fragments. A typed table stays typed.
+    /// Alters the declaration of a table while the cluster runs: everything except its kind and
+    /// its encoding. A typed table stays typed.
     ///
     /// A write is merged under the declaration that its node knew when it made the write. This
     /// holds on every node, in whatever order the writes arrive.
@@ -196,13 +196,11 @@ impl<'n> Admin<'n> {
     /// As [`Admin::approve`], and [`AdminError::Siblings`].
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.shared.rules().has_function) {
-            for part in raw.parts() {
-                let keys = part.peek(|machine| machine.keys_with_siblings());
-                if let Some(key) =
-                    keys.iter().find(|it| part.records().conflict(it, part.now()).is_some())
-                {
-                    return Err(AdminError::Siblings(raw.key_text(key)));
-                }
+            let keys = raw.shared.peek(|machine| machine.keys_with_siblings());
+            if let Some(key) =
+                keys.iter().find(|it| raw.shared.records().conflict(it, raw.shared.now()).is_some())
+            {
+                return Err(AdminError::Siblings(raw.key_text(key)));
             }
         }
         self.node.engine().command(|node, now| node.choose(now, &self.declared_name(table)))

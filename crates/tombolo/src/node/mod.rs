@@ -56,7 +56,7 @@ debug_as!(Node, node, name: node.name());
 #[non_exhaustive]
 pub enum CreateError {
     /// The cluster has the table with another declaration. Nothing was changed. As long as the
-    /// kind, the fragments and a bag's second key stay the same, [`Admin::alter`] can change the
+    /// kind and a bag's second key stay the same, [`Admin::alter`] can change the
     /// declaration on every node.
     #[error(transparent)]
     Mismatch(Box<DeclarationMismatch>),
@@ -67,7 +67,7 @@ pub enum CreateError {
     #[error("table {0:?} would be kind={1}: open kind=bag as a Bag, and the others as a Table")]
     Kind(String, Kind),
     /// The definition of a database has a rule that no database can have. Nothing was changed.
-    #[error("database {0:?} can have no ttl, policy, order, fragments or hiding; leave that out")]
+    #[error("database {0:?} can have no ttl, policy, order or hiding; leave that out")]
     Database(String),
     /// The table has other types than the definition. Nothing was changed.
     #[error("{0}; open it with its types, or drop it")]

@@ -29,8 +29,7 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
 #[tokio::test]
 async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
-    let spread = Declaration { fragments: 4, ..Declaration::default() };
-    let table = node.raw_table_with("t", spread).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let late = RawTable::new(Arc::clone(&table.shared), Arc::clone(&node.handle));
     for key in 0..20u8 {
@@ -53,8 +52,8 @@ async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, 
     let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
-        table.parts()[0].with(|machine| machine.take_in(dot.origin, &op));
-        node.engine().handle(Event::Gap { from: dot.origin, table: table.parts()[0].id() });
+        table.shared.with(|machine| machine.take_in(dot.origin, &op));
+        node.engine().handle(Event::Gap { from: dot.origin, table: table.shared.id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     (source, node, table)

@@ -1,7 +1,6 @@
 //! Assembles the [`Status`] of a node.
 
 mod discovery;
-mod fragments;
 mod members;
 mod paths;
 pub(crate) mod readiness;
@@ -69,8 +68,9 @@ pub(crate) fn of(
     let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
-    let table = |it: &TableView| Some((it.fragment, table(engine, it, &names, &mut lags)?));
-    let tables = fragments::grouped(table_views.iter().filter_map(table).collect());
+    let table = |view| table(engine, view, &names, &mut lags);
+    let mut tables: Vec<_> = table_views.iter().filter_map(table).collect();
+    tables.sort_by(|one, other| one.name.cmp(&other.name));
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, &unfilled, steady_moment()));

@@ -104,10 +104,7 @@ fn text(engine: &Engine, unready: &Unready) -> String {
         },
         Unready::Paused(id) => format!("table {} is paused on this node", table(id)),
         Unready::Mismatch(id) => {
-            let views = views_of(engine, *id);
-            // All fragments have the same declaration.
-            let view = views.first();
-            let declared = view.and_then(|view| {
+            let declared = view_of(engine, *id).and_then(|view| {
                 let (peer, theirs) = view.mismatches.first()?;
                 let peer = engine.links().name_of(*peer);
                 Some(format!("{} here and {theirs} on {peer}", view.declaration))
@@ -118,27 +115,22 @@ fn text(engine: &Engine, unready: &Unready) -> String {
     }
 }
 
-fn views_of(engine: &Engine, id: TableId) -> Vec<TableView> {
-    engine.table(id).map(|table| engine.views_of(&table)).unwrap_or_default()
+fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
+    engine.view_of(&*engine.table(id)?)
 }
 
 /// Describes the lack of memory that keeps a table from its peers, if there is one.
 fn shortage(engine: &Engine, id: TableId) -> Option<String> {
-    let mut held = views_of(engine, id).into_iter().flat_map(|view| view.held);
+    let mut held = view_of(engine, id)?.held.into_iter();
     let (peer, shortage) = held.find_map(|held| Some((held.peer, held.shortage?)))?;
     let peer = engine.links().name_of(peer);
     let node = if shortage.is_here { &engine.me().name } else { &peer };
     Some(cannot_merge(&engine.tables().name_of(id), &peer, node, shortage.bytes))
 }
 
-/// The progress of filling a table, all its fragments together.
+/// The progress of filling a table.
 fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
-    let views = views_of(engine, id);
-    let ids: Vec<TableId> = views.iter().map(|view| view.id).collect();
-    let fragments = engine.tables().with_ids(&ids);
-    let open =
-        fragments.iter().filter_map(|table| table.with(|t| report::progress(t, |_| String::new())));
-    open.reduce(report::fragments::both)
+    engine.table(id)?.with(|table| report::progress(table, |_| String::new()))
 }
 
 /// Warns if the records that are still to come will not fit into the memory.

@@ -33,7 +33,7 @@ impl Caches {
         for (id, victims) in victims {
             let Some(table) = self.0.read().get(&id).and_then(Weak::upgrade) else { continue };
             let Some(mut machine) = table.machine.try_lock_for(PATIENCE) else { continue };
-            table.write_to(&mut machine, &table.records, |writer| writer.evict_victims(&victims));
+            table.write_to(&mut machine, |writer| writer.evict_victims(&victims));
         }
     }
 }

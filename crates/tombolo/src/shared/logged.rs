@@ -33,7 +33,7 @@ impl SharedTable {
     /// Begins a round at `time`, whose entry is appended to `entry`.
     pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> NewEntry<'_> {
         let room = (self.memory().left_for_clients() / COPIES).max(LEAST_ROOM);
-        self.write_over(&self.records, |writer| {
+        self.write(|writer| {
             writer.room = writer.room.min(room);
             writer.begin_entry(time, entry)
         })

@@ -3,7 +3,6 @@
 pub(crate) mod acknowledged;
 pub(crate) mod capture;
 pub(crate) mod eviction;
-pub(crate) mod fragment;
 pub(crate) mod hub;
 pub(crate) mod lists;
 #[cfg(feature = "strict")]
@@ -26,12 +25,11 @@ use crate::mesh::Mesh;
 use crate::model::receipt::Receipt;
 use crate::patience::Congestion;
 use eviction::Caches;
-use fragment::rules;
 use hub::Hub;
 use lists::Lists;
 use parts::access::Access;
 use parts::acks::Acks;
-use parts::declared::Declared;
+use parts::declared::{Declared, rules};
 use parts::identity::Identity;
 use parts::judging::Judging;
 use parts::lines::Lines;
@@ -95,7 +93,7 @@ impl Common {
     }
 }
 
-/// One fragment of a table; most tables have only one. The core's state machine is behind a lock
+/// The state of a table. The core's state machine is behind a lock
 /// that is held briefly. The records beside it are read without a lock.
 ///
 /// Lock order: the node machine, a table, a link's queue. None is held over a wait. The waiters'
@@ -157,7 +155,7 @@ impl SharedTable {
         self.identity.id()
     }
 
-    /// Returns the table's name, which all its fragments share.
+    /// Returns the table's name.
     #[inline]
     pub(crate) fn name(&self) -> &str {
         self.identity.name()
@@ -173,7 +171,7 @@ impl SharedTable {
         self.identity.set_shadowed(is_shadowed);
     }
 
-    /// Returns the id by which nodes identify this fragment to each other.
+    /// Returns the id by which nodes identify this table to each other.
     #[inline]
     pub(crate) fn common_id(&self) -> TableId {
         self.identity.common_id()
@@ -183,13 +181,13 @@ impl SharedTable {
         self.declared.epochs()
     }
 
-    /// Returns the message that declares this fragment.
+    /// Returns the message that declares this table.
     pub(crate) fn declare(&self) -> Message {
         let declaration = (*self.declaration()).clone();
         Message::Declare { name: self.full_name(), declaration, epochs: (*self.epochs()).clone() }
     }
 
-    /// Returns the name by which nodes identify this fragment to each other.
+    /// Returns the name by which nodes identify this table to each other.
     pub(crate) fn full_name(&self) -> String {
         self.identity.full_name()
     }
@@ -197,11 +195,6 @@ impl SharedTable {
     /// Returns the number of times that a table of this name was dropped before.
     pub(crate) fn generation(&self) -> u32 {
         self.identity.generation()
-    }
-
-    #[inline]
-    pub(crate) fn fragment(&self) -> u16 {
-        self.identity.fragment()
     }
 
     #[inline]
@@ -322,7 +315,7 @@ impl SharedTable {
         // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
         // values (rule 9).
         if self.is_writable() {
-            self.write_to(&mut machine, &self.records, |writer| writer.delete_overtaken());
+            self.write_to(&mut machine, |writer| writer.delete_overtaken());
         }
         self.note_if_cache(&mut machine);
         // A node that ends closes its links. Without peers to wait for, all writes would seem
@@ -411,6 +404,6 @@ impl SharedTable {
         if !self.is_writable() {
             return tombolo_data::Upkeep::default();
         }
-        self.write_to(&mut machine, &self.records, |writer| writer.upkeep())
+        self.write_to(&mut machine, |writer| writer.upkeep())
     }
 }

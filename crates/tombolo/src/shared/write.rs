@@ -1,7 +1,6 @@
 //! The write path of a table: the lock, the clock and the links around the rules of `tombolo-data`.
 
 use super::SharedTable;
-use super::fragment::Fragments;
 use super::oversight::{Progress, overseen};
 use super::parts::access::Route;
 use super::parts::machine::Machine;
@@ -11,7 +10,7 @@ use crate::model::error::WriteError;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Millis, Refused, Reply, Request, Served};
-use tombolo_data::{Call, Draft, Order, Pressure, Procedure, Records, Refusal, Start, Transaction};
+use tombolo_data::{Call, Draft, Order, Pressure, Procedure, Refusal, Start, Transaction};
 use tombolo_store::ConcurrentStore;
 
 /// Number of runs without the lock before a transaction takes it, so that a busy key cannot starve
@@ -47,19 +46,9 @@ impl SharedTable {
 
     /// Calls `step` under the table's lock. Every write of this node is made here.
     #[inline]
-    pub(crate) fn write<R>(&self, step: impl FnOnce(&mut Writer<'_, '_>) -> R) -> R {
-        self.write_over(&self.records, step)
-    }
-
-    /// Does the same as [`SharedTable::write`], for a transaction that reads `records`.
-    #[inline]
-    pub(super) fn write_over<'r, R>(
-        &self,
-        records: &'r dyn Records,
-        step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
-    ) -> R {
+    pub(crate) fn write<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
         let mut machine = self.machine.lock();
-        let result = self.write_to(&mut machine, records, step);
+        let result = self.write_to(&mut machine, step);
         let displaced = machine.keyspace().take_displaced();
         drop(machine);
         if !displaced.is_empty() {
@@ -70,9 +59,8 @@ impl SharedTable {
 
     #[inline]
     pub(super) fn write_to<'r, R>(
-        &self,
+        &'r self,
         machine: &mut Machine,
-        records: &'r dyn Records,
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
         let (table, keyspace, peers) = machine.writing();
@@ -85,7 +73,7 @@ impl SharedTable {
         let result = step(&mut Writer {
             table,
             keyspace,
-            records,
+            records: &self.records,
             neighbours: self,
             outbox: peers,
             now,
@@ -192,7 +180,7 @@ impl SharedTable {
         };
         let pace = if rules.has_function { Pace::Asking } else { Pace::Short };
         self.run(pace, admit, run, |writer, draft, result| match result {
-            Err(unfit) => Some(Err(WriteError::from(unfit).into())),
+            Err(Undecided) => Some(Err(WriteError::Undecided.into())),
             Ok(Err(error)) => draft.holds(writer.records).then_some(Err(error)),
             Ok(Ok(result)) => match writer.commit(draft, order) {
                 Err(Refusal::Changed) => None,
@@ -220,10 +208,9 @@ impl SharedTable {
                     _ = call.is_long && is_wanted();
                     served
                 }
-                Err(Unfit::Strayed) => Some(Served::Reply(Reply::Refused(Refused::Fragments))),
                 // The function may be missing here, and a slow one would hold up the requests for
                 // all other keys. So the asker runs the call, and proposes its writes.
-                Err(Unfit::Undecided) => Some(Served::Reply(Reply::Refused(Refused::NoProcedure))),
+                Err(Undecided) => Some(Served::Reply(Reply::Refused(Refused::NoProcedure))),
             },
         )
     }
@@ -240,13 +227,12 @@ impl SharedTable {
         guard: Option<&Arc<Guard>>,
         run: impl FnOnce(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Draft, Result<R, E>), WriteError> {
-        let part = self.identity.confine(&self.records);
         let start = self.write(|writer| writer.start()).proposing();
-        let mut transaction = Transaction::optimistic(part.records(), start);
+        let mut transaction = Transaction::optimistic(&self.records, start);
         self.spare(guard, &mut transaction);
         // A run that failed keeps no writes, so the leader only validates its reads.
         let result = transaction.attempt(run);
-        check_fit(&part, &mut transaction)?;
+        transaction.check_decided().or(Err(WriteError::Undecided))?;
         let draft = transaction.finish();
         self.write(|writer| writer.reserve(&draft));
         Ok((draft, result))
@@ -320,19 +306,19 @@ impl SharedTable {
         pace: Pace,
         admit: impl Fn(&Writer<'_, '_>) -> Option<T>,
         mut run: impl FnMut(&mut Transaction<'_>) -> R,
-        settle: impl Fn(&mut Writer<'_, '_>, Draft, Result<R, Unfit>) -> Option<T>,
+        settle: impl Fn(&mut Writer<'_, '_>, Draft, Result<R, Undecided>) -> Option<T>,
     ) -> T {
-        let part = self.identity.confine(&self.records);
-        let records = part.records();
         let free_runs = if pace == Pace::Short { 0 } else { FREE_RUNS };
         for _ in 0..free_runs {
             let start = self.write(|writer| admit(writer).map_or_else(|| Ok(writer.start()), Err));
             let mut transaction = match start {
-                Ok(start) => Transaction::optimistic(records, start.asking(pace == Pace::Asking)),
+                Ok(start) => {
+                    Transaction::optimistic(&self.records, start.asking(pace == Pace::Asking))
+                }
                 Err(early) => return early,
             };
             let result = run(&mut transaction);
-            let result = check_fit(&part, &mut transaction).map(|()| result);
+            let result = transaction.check_decided().map(|()| result).or(Err(Undecided));
             let writes = transaction.written();
             let draft = transaction.finish();
             let bytes = draft.bytes();
@@ -342,11 +328,11 @@ impl SharedTable {
             }
         }
         let mut locked = || {
-            self.write_over(records, |writer| {
+            self.write(|writer| {
                 admit(writer).unwrap_or_else(|| {
                     let mut transaction = writer.begin();
                     let result = run(&mut transaction);
-                    let result = check_fit(&part, &mut transaction).map(|()| result);
+                    let result = transaction.check_decided().map(|()| result).or(Err(Undecided));
                     settle(writer, transaction.finish(), result).expect("the lock was held")
                 })
             })
@@ -369,27 +355,5 @@ enum Pace {
     Long,
 }
 
-/// Reason why a run must not be committed, whatever its result.
-enum Unfit {
-    /// The run used a key of another fragment.
-    Strayed,
-    /// The run read siblings without a decision of the table's function.
-    Undecided,
-}
-
-impl From<Unfit> for WriteError {
-    fn from(unfit: Unfit) -> WriteError {
-        match unfit {
-            Unfit::Strayed => WriteError::Fragments,
-            Unfit::Undecided => WriteError::Undecided,
-        }
-    }
-}
-
-#[inline]
-fn check_fit(part: &Fragments<'_>, transaction: &mut Transaction<'_>) -> Result<(), Unfit> {
-    if part.has_strayed() {
-        return Err(Unfit::Strayed);
-    }
-    transaction.check_decided().or(Err(Unfit::Undecided))
-}
+/// The run read siblings without a decision of the table's function, so it must not be committed.
+struct Undecided;

@@ -104,7 +104,7 @@ impl Keeper {
 
 /// Returns the name of a snapshot's table, if only the log may create that table.
 fn logged_name(checked: &Checked) -> Option<&str> {
-    let (name, generation, _) = split_name(&checked.name);
+    let (name, generation) = split_name(&checked.name);
     (generation >= FIRST_LOGGED).then_some(name)
 }
 

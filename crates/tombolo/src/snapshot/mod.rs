@@ -62,7 +62,7 @@ pub(crate) struct Keeper {
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
     shown: Mutex<SnapshotStatus>,
-    /// The newest snapshot of each fragment of each table.
+    /// The newest snapshot of each table.
     newest: Mutex<BTreeMap<(String, TableId), Newest>>,
 }
 
@@ -123,12 +123,8 @@ impl Keeper {
     pub(crate) fn status(&self) -> SnapshotStatus {
         let mut shown = self.shown.lock().clone();
         shown.error = self.errors.lock().values().next().cloned();
-        for ((table, _), Newest { shown: one, .. }) in self.newest.lock().iter() {
-            // The status has one entry for a table. Its age is that of the oldest fragment.
-            let all =
-                shown.tables.entry(table.clone()).or_insert(TableSnapshot { bytes: 0, ..*one });
-            all.at = all.at.min(one.at);
-            all.bytes += one.bytes;
+        for ((table, _), newest) in self.newest.lock().iter() {
+            shown.tables.insert(table.clone(), newest.shown);
         }
         shown
     }

@@ -108,8 +108,8 @@ impl Named {
 
     pub(super) fn as_new(&self) -> NewTable<'_> {
         let Named { full_name, declaration, epochs } = self;
-        let (name, generation, fragment) = split_name(full_name);
-        NewTable { id: TableId::of(full_name), name, generation, fragment, declaration, epochs }
+        let (name, generation) = split_name(full_name);
+        NewTable { id: TableId::of(full_name), name, generation, declaration, epochs }
     }
 }
 

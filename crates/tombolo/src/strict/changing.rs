@@ -195,7 +195,7 @@ impl Strict {
         }
         let (number, mut reserved) = number.map_or((None, None), |(it, held)| (Some(it), held));
         // A count could repeat after a recovery.
-        let full_name = full_name(name, random() as u32 | FIRST_LOGGED, 0);
+        let full_name = full_name(name, random() as u32 | FIRST_LOGGED);
         let named =
             Named { full_name, declaration: declaration.clone(), epochs: Epochs::default() };
         let reservation = reserved.as_ref().and_then(|reserved| reserved.token);

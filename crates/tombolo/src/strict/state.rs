@@ -295,7 +295,7 @@ mod tests {
             Message::Removed,
         ];
         assert_frozen("strict-messages-16", &encode(&messages));
-        assert_frozen("strict-refusals-16", format!("{:?}", &Refused::ALL[6..8]).as_bytes());
+        assert_frozen("strict-refusals-16", format!("{:?}", &Refused::ALL[6..]).as_bytes());
     }
 
     #[test]

@@ -3,7 +3,6 @@
 
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
-use crate::shared::SharedTable;
 use crate::shared::acknowledged::acknowledged;
 use crate::table::RawTable;
 use std::sync::Arc;
@@ -66,22 +65,20 @@ impl RawTable {
         self.shared.reloads()
     }
 
-    /// Sends a call to the leader of the fragment `part`, and waits for the answer.
+    /// Sends a call to the leader, and waits for the answer.
     pub(super) async fn ask_leader(
         &self,
-        part: &SharedTable,
         call: Call<'_>,
         ack: Ack,
         timeout: Duration,
     ) -> Result<(Acked, Arc<[u8]>), WriteError> {
-        let (acked, answer) = self.ask(part, call, ack, timeout).await?;
+        let (acked, answer) = self.ask(call, ack, timeout).await?;
         Ok((acked?, answer))
     }
 
     /// Does the same as [`RawTable::ask_leader`], but has the answer also if acknowledgements lack.
     pub(super) async fn ask(
         &self,
-        part: &SharedTable,
         call: Call<'_>,
         ack: Ack,
         timeout: Duration,
@@ -91,16 +88,19 @@ impl RawTable {
         if self.guard().is_some() && !call.is_proposal() {
             return Err(Refused::NoProcedure.into());
         }
-        if call.argument.len() > part.memory().room() {
+        if call.argument.len() > self.shared.memory().room() {
             return Err(WriteError::MemoryFull);
         }
-        let call = Call { pressure: part.pressure(), ..call }.encode();
-        let (reply, asked) = match part.is_strict() {
-            true => (Box::pin(self.handle.strict.request(part, Some(call), timeout)).await?, None),
-            false => self.engine().request(part, call, ack, timeout).await,
+        let call = Call { pressure: self.shared.pressure(), ..call }.encode();
+        let (reply, asked) = match self.shared.is_strict() {
+            true => (
+                Box::pin(self.handle.strict.request(&self.shared, Some(call), timeout)).await?,
+                None,
+            ),
+            false => self.engine().request(&self.shared, call, ack, timeout).await,
         };
         // A dropped table has no leader, and asking again would not help.
-        if part.is_withdrawn() {
+        if self.shared.is_withdrawn() {
             return Err(WriteError::Withdrawn);
         }
         let Done { dot, told, lost, by, missing, .. } = match reply {
@@ -117,7 +117,7 @@ impl RawTable {
         }
         let told = told.unwrap_or_default();
         let Some(dot) = dot else { return Ok((Ok(Acked::default()), told)) };
-        let receipt = Receipt { origin: dot.origin, fragment: part.fragment(), seq: dot.seq };
+        let receipt = Receipt { origin: dot.origin, seq: dot.seq };
         if !missing.is_empty() {
             let by = by.to_vec();
             let receipt = Some(receipt);
@@ -125,10 +125,10 @@ impl RawTable {
         }
         let acked = match ack {
             // The leader has waited for all acknowledgements, but not for the write to be stable.
-            Ack::Stable => acknowledged(part, receipt, ack, timeout).await,
+            Ack::Stable => acknowledged(&self.shared, receipt, ack, timeout).await,
             // The leader has waited in vain, for four fifths of the time: it has too few peers.
             Ack::Count(needed) if 1 + by.len() < needed => {
-                acknowledged(part, receipt, ack, timeout / 5).await
+                acknowledged(&self.shared, receipt, ack, timeout / 5).await
             }
             _ => Ok(Acked { by, receipt: Some(receipt) }),
         };

@@ -3,8 +3,6 @@
 use crate::clock::now;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
-use crate::table::fragments::LastWrites;
-use crate::table::merged::{Range, in_order};
 use crate::table::{RawRecord, RawTable};
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
@@ -42,7 +40,7 @@ impl RawTable {
         &self,
         objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
         expires: Option<SystemTime>,
-    ) -> Result<LastWrites, WriteError> {
+    ) -> Result<Option<Receipt>, WriteError> {
         self.must_be_bag()?;
         let placed: Vec<_> = objects.map(|(key, object)| self.place(key, object)).collect();
         let records: Vec<_> = placed.iter().map(|(key, value)| (&key[..], *value)).collect();
@@ -61,16 +59,15 @@ impl RawTable {
     /// Deletes all objects of a key that this node holds. Returns the receipt of the last delete.
     pub(crate) fn remove_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         let composites = self.composites(key);
-        // All objects of a key lie in one fragment.
-        let Some(part) = composites.first().map(|composite| self.part(composite)) else {
+        if composites.is_empty() {
             return Ok(None);
-        };
-        let seq = part.put(
+        }
+        let seq = self.shared.put(
             self.guard(),
             composites.iter().map(|composite| (&composite[..], None)),
             None,
         )?;
-        Ok(seq.map(|seq| part.receipt(seq)))
+        Ok(seq.map(|seq| self.shared.receipt(seq)))
     }
 
     /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their
@@ -125,7 +122,7 @@ impl RawTable {
     pub fn contains_object(&self, key: &[u8], object: &[u8]) -> bool {
         let (composite, value) = self.place(key, object);
         self.kind() == Kind::Bag
-            && self.part(&composite).records().read(&composite, now, |entry| {
+            && self.shared.records().read(&composite, now, |entry| {
                 entry.is_some_and(|entry| entry.value == Some(value))
             })
     }
@@ -169,9 +166,8 @@ impl RawTable {
         composite::prefix(&mut prefix, key);
         let upper = composite::upper(&prefix);
         let to = upper.as_ref().map(Vec::as_slice);
-        let range = Range { from: Bound::Included(&prefix), to, back: false };
-        // All objects of a key lie in one fragment.
-        let part = std::slice::from_ref(self.part(&prefix));
-        in_order(part, range, &mut |composite, record| see(composite, record.value));
+        self.in_order(Bound::Included(&prefix), to, false, |composite, record| {
+            see(composite, record.value)
+        });
     }
 }

@@ -4,7 +4,6 @@ use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
 use crate::table::RawTable;
-use std::sync::Arc;
 use std::time::SystemTime;
 use tombolo_core::Kind;
 use tombolo_data::{AtomicOp, Edit, Order, Transaction};
@@ -109,15 +108,13 @@ impl RawBatch {
     /// after a pause of the table.
     pub(crate) fn make(&self) -> Result<Option<Receipt>, WriteError> {
         let RawBatch { table, steps } = self;
-        let Some(first) = steps.first() else { return Ok(None) };
-        let part = table.part_of_key(first.key());
-        if !steps.iter().all(|step| Arc::ptr_eq(table.part_of_key(step.key()), part)) {
-            return Err(WriteError::Fragments);
+        if steps.is_empty() {
+            return Ok(None);
         }
-        if part.rules().needs_leader(Order::Table) {
+        if table.shared.rules().needs_leader(Order::Table) {
             return Err(WriteError::Ordered);
         }
-        Ok(table.transact_in(part, Order::Table, |transaction| self.fill(transaction))?.0)
+        Ok(table.transact_in(Order::Table, |transaction| self.fill(transaction))?.0)
     }
 
     /// Returns the writes of the batch as operations, for a table that is no bag.

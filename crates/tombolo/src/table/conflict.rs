@@ -4,10 +4,8 @@ use crate::callback::policy::common_expiry;
 use crate::clock::moment;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
-use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
 use tombolo_data::{Aspect, Order, StreamEntry, StreamPart, Subject, Transaction, stored};
@@ -138,18 +136,10 @@ impl RawTable {
     pub fn conflicts(&self) -> Vec<Conflict> {
         // Get the names before locking a table: the lock order puts the node's lock first.
         let writers = self.writers();
-        let mut all: Vec<Conflict> = Vec::new();
-        for part in self.parts() {
-            part.with(|machine| {
-                all.extend(
-                    machine
-                        .ledger()
-                        .iter()
-                        .filter(|conflict| has_lost(conflict))
-                        .map(|conflict| self.shown(conflict, part, &writers)),
-                );
-            });
-        }
+        let mut all: Vec<Conflict> = self.shared.with(|machine| {
+            let lost = machine.ledger().iter().filter(|conflict| has_lost(conflict));
+            lost.map(|conflict| self.shown(conflict, &writers)).collect()
+        });
         all.sort_by_key(|conflict| conflict.at);
         all
     }
@@ -160,28 +150,23 @@ impl RawTable {
         let writers = self.writers();
         let mut all: Vec<Undecided> = Vec::new();
         let mut bytes = 0;
-        for part in self.parts() {
-            part.with(|machine| {
-                // No fragment returns more than it is asked for, so the difference cannot
-                // underflow.
-                for open in machine.undecided(&[], most - all.len()) {
-                    if bytes >= UNDECIDED_BYTES {
-                        return;
-                    }
-                    let siblings = machine.visible(&open.key, part.now());
-                    bytes +=
-                        siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
-                    all.push(Undecided {
-                        table: self.name().to_owned(),
-                        key_text: self.key_text(&open.key),
-                        since: moment(open.since),
-                        cause: open.cause.into(),
-                        siblings: siblings.iter().map(|it| writers.event(&open.key, it)).collect(),
-                        key: open.key.into(),
-                    });
+        self.shared.with(|machine| {
+            for open in machine.undecided(&[], most) {
+                if bytes >= UNDECIDED_BYTES {
+                    return;
                 }
-            });
-        }
+                let siblings = machine.visible(&open.key, self.shared.now());
+                bytes += siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
+                all.push(Undecided {
+                    table: self.name().to_owned(),
+                    key_text: self.key_text(&open.key),
+                    since: moment(open.since),
+                    cause: open.cause.into(),
+                    siblings: siblings.iter().map(|it| writers.event(&open.key, it)).collect(),
+                    key: open.key.into(),
+                });
+            }
+        });
         all
     }
 
@@ -189,18 +174,13 @@ impl RawTable {
     /// concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
         let writers = self.writers();
-        let part = self.part(key);
-        let entries = part.with(|machine| machine.visible(key, part.now()));
+        let entries = self.shared.with(|machine| machine.visible(key, self.shared.now()));
         entries.iter().map(|entry| writers.event(key, entry)).collect()
     }
 
     /// Returns size and counters of the conflict ledger.
     pub fn ledger(&self) -> LedgerStatus {
-        let mut all = LedgerStatus::default();
-        for part in self.parts() {
-            all.add(&part.with(|machine| ledger_status(machine)));
-        }
-        all
+        self.shared.with(|machine| ledger_status(machine))
     }
 
     /// Resolves a key with an ordinary write. The write replaces all values of the key that this
@@ -225,11 +205,10 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
-        let part = self.part(key);
         let writers = self.writers();
         let check = || {
             let Some(seen) = seen else { return Ok(()) };
-            let held = part.records().siblings(key, part.now());
+            let held = self.shared.records().siblings(key, self.shared.now());
             let held: BTreeSet<_> = held.iter().map(|it| writers.name(it.entry().dot)).collect();
             let is_same = held == seen.iter().map(|dot| (*dot).to_owned()).collect();
             if is_same { Ok(()) } else { Err(ResolveError::OtherSiblings(self.key_text(key))) }
@@ -241,9 +220,9 @@ impl RawTable {
                 stored::depend_on(at, key);
                 check()
             };
-            self.propose(part, ack, timeout, read).await?;
+            self.propose(ack, timeout, read).await?;
         }
-        let siblings = part.peek(|machine| machine.visible(key, part.now()));
+        let siblings = self.shared.peek(|machine| machine.visible(key, self.shared.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
                 // In a bag the key of a record identifies its object, so another value would not
@@ -279,24 +258,24 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, ResolveError> {
-        let part = self.part(record);
         let expires = || match original {
             Some(entry) => entry.expires,
             None => {
-                let replaced = part.records().siblings(record, part.now());
+                let replaced = self.shared.records().siblings(record, self.shared.now());
                 common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
             }
         };
         // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
-        let owner = original.and_then(|entry| part.peek(|machine| machine.owner_of_copy(entry)));
+        let owner =
+            original.and_then(|entry| self.shared.peek(|machine| machine.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {
             stored::rewrite(transaction, record, value, expires, owner)
                 .map_err(WriteError::from)?;
             check()
         };
         Ok(match order {
-            Order::Table => self.write_with(part, ack, timeout, write).await?.0,
-            Order::Leader => self.propose(part, ack, timeout, write).await?.0,
+            Order::Table => self.write_with(ack, timeout, write).await?.0,
+            Order::Leader => self.propose(ack, timeout, write).await?.0,
         })
     }
 
@@ -313,19 +292,16 @@ impl RawTable {
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
-        let find = |part: &Arc<SharedTable>| {
-            // Undoes the XOR with the fragment's id that `shown` applies.
-            part.with(|machine| machine.ledger().find(number ^ part.id().0).cloned())
-        };
-        let found = self.parts().iter().find_map(|part| Some((part, find(part)?)));
-        let (part, conflict) = found.ok_or_else(missing)?;
+        let conflict =
+            self.shared.with(|machine| machine.ledger().find(number ^ self.shared.id().0).cloned());
+        let conflict = conflict.ok_or_else(missing)?;
         if conflict.outcome == Outcome::Undecided {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
         }
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
         let is_unchanged = || {
-            let held = part.records().siblings(key, part.now());
+            let held = self.shared.records().siblings(key, self.shared.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
@@ -343,18 +319,13 @@ impl RawTable {
         Writers { names: named.collect(), table: self }
     }
 
-    fn shown(
-        &self,
-        conflict: &CoreConflict,
-        part: &SharedTable,
-        writers: &Writers<'_>,
-    ) -> Conflict {
+    fn shown(&self, conflict: &CoreConflict, writers: &Writers<'_>) -> Conflict {
         Conflict {
-            // Ids derive from dots, and every fragment counts its dots from 1. The fragment's id
-            // makes them unique within the table.
-            id: format!("{:016x}", conflict.id ^ part.id().0),
+            // Ids derive from dots, and every table counts its dots from 1. The table's id
+            // makes them unique on the node.
+            id: format!("{:016x}", conflict.id ^ self.shared.id().0),
             at: moment(conflict.at),
-            table: part.name().to_owned(),
+            table: self.shared.name().to_owned(),
             key: conflict.key.to_vec(),
             key_text: self.key_text(&conflict.key),
             policy: conflict.policy.to_string(),

@@ -1,7 +1,6 @@
 //! Comparison of a table between nodes: convergence, and the keys that differ.
 
 use crate::table::RawTable;
-use crate::table::fragments::weighted;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use tombolo_core::{Cursor, Incarnation, Store, Table, VersionVector, fingerprint_of, part_of};
@@ -10,8 +9,7 @@ use tombolo_status::{Convergence, Standing, StrictStatus};
 /// State of a table at one moment, for comparison with other nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Digest {
-    /// Number of writes applied from each process, as pairs of process id and count. Each fragment
-    /// after the first uses different ids for the processes.
+    /// Number of writes applied from each process, as pairs of process id and count.
     pub seen: Vec<(u64, u64)>,
     /// Sum of hashes over all live records: dot, key, value and expiry of each.
     pub fingerprint: u64,
@@ -45,9 +43,8 @@ impl RawTable {
             for standing in members.iter_mut().filter(|_| group.founded) {
                 stand_in_log(&group, &self.engine().me().name, standing);
             }
-        }
-        for part in self.parts().iter().filter(|part| !part.is_strict()) {
-            part.with(|table| {
+        } else {
+            self.shared.with(|table| {
                 let seen = table.seen();
                 for ((peer, _), standing) in others.iter().zip(&mut members) {
                     stand(table, &seen, *peer, standing);
@@ -95,45 +92,33 @@ impl RawTable {
 
     /// Returns the number of writes taken in from each process, and the fingerprint of the table.
     fn state(&self) -> (Vec<(u64, u64)>, u64) {
-        let mut seen = Vec::new();
-        let mut fingerprint = 0u64;
-        for part in self.parts() {
-            // Each fragment has its own sequence numbers, so process ids are XORed with a mask for
-            // the fragment. The mask of the first fragment is 0.
-            let place = part.id().0 ^ self.shared.id().0;
-            part.with(|table| {
-                let counted = table.seen();
-                seen.extend(counted.iter().map(|(origin, seq)| (origin.0 ^ place, seq)));
-                let sum = weighted(part.fragment(), table.fingerprint());
-                fingerprint = fingerprint.wrapping_add(sum);
-            });
-        }
-        (seen, fingerprint)
+        self.shared.with(|table| {
+            let seen = table.seen().iter().map(|(origin, seq)| (origin.0, seq)).collect();
+            (seen, table.fingerprint())
+        })
     }
 
     /// Calls `see` with the key and fingerprint of every live value that does not expire before
     /// `lasting`. Hidden values are included.
     fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
         let lasting = self.shared.clock_offset().stored(lasting);
-        for part in self.parts() {
-            let mut next = Some(Cursor::START);
-            while let Some(from) = next {
-                next = part.peek(|table| {
-                    table.store().walk(&from, &mut |key, entry| {
-                        let lasts = entry.expires.is_none_or(|at| at >= lasting);
-                        if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
-                            see(key, weighted(part.fragment(), print));
-                        }
-                    })
-                });
-                // The table may be large: let other threads run between two steps.
-                std::thread::yield_now();
-            }
+        let mut next = Some(Cursor::START);
+        while let Some(from) = next {
+            next = self.shared.peek(|table| {
+                table.store().walk(&from, &mut |key, entry| {
+                    let lasts = entry.expires.is_none_or(|at| at >= lasting);
+                    if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {
+                        see(key, print);
+                    }
+                })
+            });
+            // The table may be large: let other threads run between two steps.
+            std::thread::yield_now();
         }
     }
 }
 
-/// Compares one fragment with that of `peer`, and adds the result to `standing`.
+/// Compares the table with the copy of `peer`, and stores the result in `standing`.
 fn stand<S: Store>(
     table: &Table<S>,
     seen: &VersionVector,
@@ -151,9 +136,9 @@ fn stand<S: Store>(
     let lacks = beyond(seen, &theirs);
     let ahead = beyond(&theirs, seen);
     // Only replicas that have seen the same writes must have equal fingerprints.
-    standing.differs |= lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
-    standing.lacks = standing.lacks.saturating_add(lacks);
-    standing.ahead = standing.ahead.saturating_add(ahead);
+    standing.differs = lacks == 0 && ahead == 0 && fingerprint != table.fingerprint();
+    standing.lacks = lacks;
+    standing.ahead = ahead;
 }
 
 /// Compares the position of a member in the log of the strict tables with that of the node `me`.

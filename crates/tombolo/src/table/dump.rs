@@ -95,22 +95,20 @@ impl RawTable {
         let mut records = Vec::new();
         // There is no link to this node itself, so its own records are read directly.
         if node == engine.me().name {
-            for part in self.parts() {
-                let mut next = Some(Cursor::START);
-                while let Some(from) = next {
-                    let mut left = COPIED;
-                    next = part.records().resume(&from, part.now(), |stored, entry| {
-                        part.fold(stored, entry, |key, entry| {
-                            let bytes = entry.value.unwrap_or_default().into();
-                            let expires = entry.expires.map(|at| part.clock_offset().shown(at));
-                            records.push((key.to_vec(), Value::new(bytes, expires)));
-                        });
-                        left = left.saturating_sub(1);
-                        if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            let mut next = Some(Cursor::START);
+            while let Some(from) = next {
+                let mut left = COPIED;
+                next = self.shared.records().resume(&from, self.shared.now(), |stored, entry| {
+                    self.shared.fold(stored, entry, |key, entry| {
+                        let bytes = entry.value.unwrap_or_default().into();
+                        let expires = entry.expires.map(|at| self.shared.clock_offset().shown(at));
+                        records.push((key.to_vec(), Value::new(bytes, expires)));
                     });
-                    // Other tasks of the thread run between two steps.
-                    give_way().await;
-                }
+                    left = left.saturating_sub(1);
+                    if left > 0 { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                });
+                // Other tasks of the thread run between two steps.
+                give_way().await;
             }
         } else {
             let linked = engine.mesh().named(node);
@@ -118,9 +116,7 @@ impl RawTable {
                 node: node.to_owned(),
                 linked: engine.mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
             })?;
-            for part in self.parts() {
-                self.dump_from(&link, part.id(), timeout, &mut records).await?;
-            }
+            self.dump_from(&link, self.shared.id(), timeout, &mut records).await?;
         }
         Ok(match self.kind() {
             Kind::Bag => records.into_iter().filter_map(|kept| self.object_of(kept)).collect(),

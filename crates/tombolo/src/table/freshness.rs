@@ -22,7 +22,11 @@ impl RawTable {
     /// use [`RawTable::barrier`].
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
-        engine.membership().watch_freshness(engine.driver(), engine.links(), self.parts())
+        engine.membership().watch_freshness(
+            engine.driver(),
+            engine.links(),
+            std::slice::from_ref(&self.shared),
+        )
     }
 
     /// Returns `Ok` if this node's copy is known to have everything that any member had written

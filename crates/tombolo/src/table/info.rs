@@ -40,12 +40,12 @@ impl RawTable {
 
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
-        let views = self.engine().views_of(&self.shared);
+        let view = self.engine().view_of(&self.shared);
         let leader = self.engine().driver().lock().leader_name().to_owned();
-        let carried: &[Incarnation] = views.first().map_or(&[], |view| &view.carried_by);
-        // A node counts as joined when all fragments are synced with it.
-        let is_joined = |peer: &&Incarnation| !views.iter().any(|view| view.missing.contains(peer));
-        let joined: Vec<Incarnation> = carried.iter().filter(is_joined).copied().collect();
+        let (carried, missing) =
+            view.map(|view| (view.carried_by, view.missing)).unwrap_or_default();
+        let joined: Vec<Incarnation> =
+            carried.iter().filter(|peer| !missing.contains(peer)).copied().collect();
         let declaration = self.declaration();
         TableInfo {
             name: self.name().to_owned(),
@@ -53,8 +53,8 @@ impl RawTable {
             policy: declaration.policy.clone(),
             declaration,
             records: self.len(),
-            bytes: self.parts().iter().map(|part| part.records().bytes()).sum(),
-            other_nodes: self.engine().mesh().names(carried),
+            bytes: self.shared.records().bytes(),
+            other_nodes: self.engine().mesh().names(&carried),
             joined: self.engine().mesh().names(&joined),
             leader,
             writable: self.is_writable(),

@@ -20,8 +20,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// Its methods and its drop take the table's lock for a moment. So do not use it inside a
 /// transaction of the same table.
 pub struct KeyWatch {
-    /// The keys, by the fragment that has them.
-    parts: Vec<(Arc<SharedTable>, Watched)>,
+    table: Arc<SharedTable>,
+    watched: Watched,
     /// The client's place in the lines of the keys, once it has waited.
     place: Option<Arc<Notify>>,
     /// The number of the client's line at each key.
@@ -39,17 +39,14 @@ impl RawTable {
     /// Every write counts, and so does an expiry, even if the key ends up as it was. In an
     /// `eventual` table, writes that have reached neither this node nor the leader are missed.
     pub fn watch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> KeyWatch {
-        let mut keys: Vec<_> = keys.into_iter().map(|key| (self.part_of_key(key), key)).collect();
-        keys.sort_by_key(|(part, _)| part.fragment());
-        let parts = keys.chunk_by(|one, next| one.0.fragment() == next.0.fragment()).map(|some| {
-            let part = Arc::clone(some[0].0);
-            let keys = some.iter().map(|(_, key)| *key);
-            let watched =
-                part.watching(|table, _| Watched::new(table, part.records(), keys, part.now()));
-            (part, watched)
-        });
+        // Collected first, so that the iterator of the caller does not run under the lock.
+        let keys = keys.into_iter().collect::<Vec<_>>().into_iter();
+        let records = self.shared.records();
+        let watched =
+            self.shared.watching(|table, _| Watched::new(table, records, keys, self.shared.now()));
         KeyWatch {
-            parts: parts.collect(),
+            table: Arc::clone(&self.shared),
+            watched,
             place: None,
             line: line_of(&[]),
             rank: None,
@@ -91,10 +88,10 @@ impl KeyWatch {
     ///
     /// [`WriteError::Undecided`] if a key has concurrent values, and the policy does not decide.
     pub fn check_decided(&self) -> Result<(), WriteError> {
-        for (part, watched) in self.parts.iter().filter(|(part, _)| part.rules().has_function) {
-            for key in watched.keys() {
-                if let Some(siblings) = part.records().conflict(key, part.now()) {
-                    part.records().decide(key, &siblings)?;
+        if self.table.rules().has_function {
+            for key in self.watched.keys() {
+                if let Some(siblings) = self.table.records().conflict(key, self.table.now()) {
+                    self.table.records().decide(key, &siblings)?;
                 }
             }
         }
@@ -103,11 +100,8 @@ impl KeyWatch {
 
     /// Returns what the leader must find unchanged. `None` if this node knows of a change.
     pub(crate) fn condition(&self) -> Option<Reads> {
-        self.parts.iter().try_fold(Reads::default(), |all, (part, watched)| {
-            let own =
-                part.watching(|table, _| watched.condition(table, part.records(), part.now()));
-            Some(all.and(own?))
-        })
+        let records = self.table.records();
+        self.table.watching(|table, _| self.watched.condition(table, records, self.table.now()))
     }
 
     /// Waits until a value or a member may have arrived under one of the keys, a stream may have
@@ -123,21 +117,20 @@ impl KeyWatch {
     pub async fn arrival(&mut self) {
         let place = self.place.take().unwrap_or_else(|| self.join());
         let place = self.place.insert(place);
-        let Some((part, _)) = self.parts.first() else { return std::future::pending().await };
-        part.access().running().run_until_cancelled(place.notified()).await;
+        self.table.access().running().run_until_cancelled(place.notified()).await;
     }
 
     fn join(&self) -> Arc<Notify> {
         let place = Arc::new(Notify::new());
-        for (part, watched) in &self.parts {
-            part.watching(|table, lines| {
-                watched.keys().for_each(|key| lines.join(key, self.line, self.rank, &place));
-                // A group may be gone without an arrival.
-                if watched.has_arrivals(table) || !watched.holds(part.records(), part.now()) {
-                    place.notify_one();
-                }
-            });
-        }
+        let watched = &self.watched;
+        self.table.watching(|table, lines| {
+            watched.keys().for_each(|key| lines.join(key, self.line, self.rank, &place));
+            // A group may be gone without an arrival.
+            if watched.has_arrivals(table) || !watched.holds(self.table.records(), self.table.now())
+            {
+                place.notify_one();
+            }
+        });
         place
     }
 
@@ -163,13 +156,12 @@ impl KeyWatch {
 
 impl Drop for KeyWatch {
     fn drop(&mut self) {
-        for (part, watched) in &self.parts {
-            part.watching(|table, lines| {
-                watched.end(table);
-                if let Some(place) = &self.place {
-                    watched.keys().for_each(|key| lines.leave(key, self.line, place));
-                }
-            });
-        }
+        let watched = &self.watched;
+        self.table.watching(|table, lines| {
+            watched.end(table);
+            if let Some(place) = &self.place {
+                watched.keys().for_each(|key| lines.leave(key, self.line, place));
+            }
+        });
     }
 }

@@ -67,7 +67,7 @@ impl Holder {
             Err(TransactionError::NoLease | TransactionError::NoLeases) => Ok(false),
             written => written.map_err(WriteError::from),
         };
-        Ok(table.write_with(table.part(&[]), ack, timeout, run).await?.1)
+        Ok(table.write_with(ack, timeout, run).await?.1)
     }
 
     async fn revoke(self) -> Result<bool, WriteError> {
@@ -83,13 +83,10 @@ impl Lease {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Lease, WriteError> {
-        if table.fragments.is_some() {
-            return Err(WriteError::Fragments);
-        }
         let length = Term::allowed(length);
         let asked = Instant::now();
         let grant = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.grant_lease(USER, length)?);
-        let (_, id) = table.write_with(table.part(&[]), ack, timeout, grant).await?;
+        let (_, id) = table.write_with(ack, timeout, grant).await?;
         let holder = Holder { table, ack, timeout, id };
         // A slow node must not delay a renewal.
         let renewer = Holder { ack: Ack::Local, ..holder.clone() };

@@ -6,12 +6,10 @@ pub(crate) mod batch;
 pub(crate) mod conflict;
 pub(crate) mod convergence;
 pub(crate) mod dump;
-pub(crate) mod fragments;
 pub(crate) mod freshness;
 pub(crate) mod info;
 pub(crate) mod key_watch;
 pub(crate) mod lease;
-mod merged;
 pub(crate) mod ordered;
 pub(crate) mod orphans;
 pub(crate) mod pause;
@@ -31,8 +29,6 @@ use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use crate::model::record::{RawRecord, record};
 use crate::shared::SharedTable;
 use crate::shared::acknowledged::{self};
-use crate::shared::fragment::POSITION_BITS;
-use crate::table::fragments::{LastWrites, weighted};
 
 use std::fmt;
 use std::iter::once;
@@ -44,8 +40,6 @@ use tombolo_data::{Aspect, Order, Subject};
 use tombolo_store::Kept;
 use tombolo_store::Parts;
 use tombolo_wire::MAX_RECORD;
-
-const POSITION_MASK: u64 = (1 << POSITION_BITS) - 1;
 
 /// Number of keys of many writes that are loaded into the CPU cache at once.
 const PREFETCHED: usize = 64;
@@ -114,11 +108,7 @@ impl Deref for Value {
 /// and calls of this type: use [`Table::transaction`](crate::Table::transaction).
 #[derive(Clone)]
 pub struct RawTable {
-    /// First fragment, in most tables the only one. It has the name and the declaration, and is
-    /// writable once all fragments are.
     pub(crate) shared: Arc<SharedTable>,
-    /// All fragments, if there are several.
-    pub(crate) fragments: Option<Arc<[Arc<SharedTable>]>>,
     encoding: Encoding,
     pub(crate) handle: Arc<Handle>,
 }
@@ -126,6 +116,11 @@ pub struct RawTable {
 debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.len());
 
 impl RawTable {
+    pub(crate) fn new(shared: Arc<SharedTable>, handle: Arc<Handle>) -> RawTable {
+        let encoding = shared.declaration().encoding;
+        RawTable { shared, encoding, handle }
+    }
+
     pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.handle.engine
     }
@@ -165,7 +160,7 @@ impl RawTable {
     /// True while readers on this node may see parts of transactions. See
     /// [`Node::catching_up`](crate::Node::catching_up).
     pub fn is_catching_up(&self) -> bool {
-        self.parts().iter().any(|part| part.peek(|table| table.is_catching_up()))
+        self.shared.peek(|table| table.is_catching_up())
     }
 
     /// True if the table was dropped, or replaced by another node's. This handle never works again.
@@ -209,16 +204,17 @@ impl RawTable {
     /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
     /// must not wait, because the table frees no memory meanwhile.
     pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
-        let part = self.part(key);
-        part.read(key, |entry| look(entry.and_then(|entry| record(&entry, part.clock_offset()))))
+        self.shared.read(key, |entry| {
+            look(entry.and_then(|entry| record(&entry, self.shared.clock_offset())))
+        })
     }
 
     /// Returns the receipt of the write that readers see under `key`. It changes with every write,
     /// also of the same value or of the expiry, and is equal on nodes that show the same write.
     /// `None` if the key holds no string.
     pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
-        let dot = self.part(key).read(key, |entry| Some(entry?.dot))?;
-        Some(Receipt { origin: dot.origin, fragment: self.part(key).fragment(), seq: dot.seq })
+        let dot = self.shared.read(key, |entry| Some(entry?.dot))?;
+        Some(Receipt { origin: dot.origin, seq: dot.seq })
     }
 
     /// Returns true if the table can have collections: see [`Declaration::takes_collections`].
@@ -263,11 +259,10 @@ impl RawTable {
     /// # }
     /// ```
     pub fn get(&self, key: &[u8]) -> Option<Value> {
-        let part = self.part(key);
-        let kept = part.get(key)?;
+        let kept = self.shared.get(key)?;
         let EntryRef { value, expires, .. } = kept.entry();
         value?;
-        let expires = expires.map(|at| part.clock_offset().shown(at));
+        let expires = expires.map(|at| self.shared.clock_offset().shown(at));
         Some(Value { bytes: Bytes::Kept(kept), expires })
     }
 
@@ -288,10 +283,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        match self.parts() {
-            [part] => part.records().touch(keys),
-            _ => keys.into_iter().for_each(|key| self.part(key).records().touch([key])),
-        }
+        self.shared.records().touch(keys);
     }
 
     /// Writes a value. Readers on this node see it at once; pass the receipt to
@@ -322,9 +314,9 @@ impl RawTable {
         expires: Option<SystemTime>,
     ) -> Result<Receipt, WriteError> {
         self.check(key.len() + value.len())?;
-        let part = self.part(key);
-        let seq = part.put(self.guard(), once((key, Some(value))), expires.map(millis_at))?;
-        Ok(part.receipt(seq.expect("only a delete may find nothing to write")))
+        let seq =
+            self.shared.put(self.guard(), once((key, Some(value))), expires.map(millis_at))?;
+        Ok(self.shared.receipt(seq.expect("only a delete may find nothing to write")))
     }
 
     /// Writes several values in their order, under one hold of the lock. If one of them is
@@ -333,7 +325,7 @@ impl RawTable {
         &self,
         records: &[(&[u8], &[u8])],
         expires: Option<SystemTime>,
-    ) -> Result<LastWrites, WriteError> {
+    ) -> Result<Option<Receipt>, WriteError> {
         self.must_not_be_bag()?;
         self.write_records(records, expires)
     }
@@ -344,34 +336,19 @@ impl RawTable {
         &self,
         records: &[(&[u8], &[u8])],
         expires: Option<SystemTime>,
-    ) -> Result<LastWrites, WriteError> {
+    ) -> Result<Option<Receipt>, WriteError> {
         self.check(records.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0))?;
-        let expires = expires.map(millis_at);
-        let of = |part: &SharedTable| {
-            let number = part.fragment();
-            let own = records.iter().filter(move |(key, _)| self.part(key).fragment() == number);
-            own.map(|(key, value)| (*key, Some(*value)))
-        };
-        // Check before the first write, so that the memory limit refuses all records or none.
-        for part in self.fragments.iter().flat_map(|parts| parts.iter()) {
-            part.write(|writer| writer.prepare(of(part)))?;
-        }
-        let mut last = LastWrites::default();
-        for part in self.parts() {
-            // Load the next keys into the CPU cache together, so that the writes wait for memory
-            // once.
-            let prefetched = of(part).enumerate().map(|(at, record)| {
-                if at % PREFETCHED == 0 && self.fragments.is_none() {
-                    part.records()
-                        .touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
-                }
-                record
-            });
-            part.put(self.guard(), prefetched, expires)?
-                .into_iter()
-                .for_each(|seq| last.note(part.receipt(seq)));
-        }
-        Ok(last)
+        // Load the next keys into the CPU cache together, so that the writes wait for memory once.
+        let prefetched = records.iter().enumerate().map(|(at, (key, value))| {
+            if at % PREFETCHED == 0 {
+                self.shared
+                    .records()
+                    .touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
+            }
+            (*key, Some(*value))
+        });
+        let seq = self.shared.put(self.guard(), prefetched, expires.map(millis_at))?;
+        Ok(seq.map(|seq| self.shared.receipt(seq)))
     }
 
     /// Deletes a key, in a bag all its objects. Returns `None`, and sends nothing, if the key held
@@ -381,12 +358,14 @@ impl RawTable {
         if self.kind() == Kind::Bag {
             return self.remove_objects(key);
         }
-        let part = self.part(key);
-        Ok(part.put(self.guard(), once((key, None)), None)?.map(|seq| part.receipt(seq)))
+        Ok(self
+            .shared
+            .put(self.guard(), once((key, None)), None)?
+            .map(|seq| self.shared.receipt(seq)))
     }
 
     /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
-    /// to the same fragment of the table. A timeout of 200 ms or more may be exceeded by up to 100
+    /// to the table. A timeout of 200 ms or more may be exceeded by up to 100
     /// ms, because the clock is only read once the wait has lasted for some time.
     ///
     /// # Errors
@@ -403,28 +382,41 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<Acked, AckTimeout> {
-        acknowledged::acknowledged(self.part_of(receipt), receipt, ack, timeout).await
+        acknowledged::acknowledged(&self.shared, receipt, ack, timeout).await
+    }
+
+    /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
+    pub(crate) async fn all_acknowledged(
+        &self,
+        last: Option<Receipt>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        match last {
+            Some(receipt) => self.acknowledged(receipt, ack, timeout).await,
+            None => Ok(Acked::default()),
+        }
     }
 
     /// Returns the names of the peers that are known to have a write.
     pub fn acknowledged_by(&self, receipt: Receipt) -> Vec<String> {
-        self.part_of(receipt).acked_by(receipt).to_vec()
+        self.shared.acked_by(receipt).to_vec()
     }
 
     /// Returns the number of records: keys that hold a value, or objects of a bag. An expired
     /// record counts until it is swept, some seconds later.
     pub fn len(&self) -> usize {
-        self.parts().iter().map(|part| part.with(|table| table.len())).sum()
+        self.shared.with(|table| table.len())
     }
 
     /// Returns the number of deleted records that are remembered until every member knows of them.
     pub fn tombstones(&self) -> usize {
-        self.parts().iter().map(|part| part.with(|table| table.tombstones())).sum()
+        self.shared.with(|table| table.tombstones())
     }
 
     /// Returns the number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
-        self.parts().iter().map(|part| part.with(|table| table.expired())).sum()
+        self.shared.with(|table| table.expired())
     }
 
     /// True if the table has no records.
@@ -435,20 +427,15 @@ impl RawTable {
     /// Returns the sum of hashes over the live records: dot, key, value and expiry of each. Two
     /// nodes that have taken in the same writes and have the same fingerprint have the same table.
     pub fn fingerprint(&self) -> u64 {
-        let parts = self.parts().iter();
-        let sums =
-            parts.map(|part| weighted(part.fragment(), part.with(|table| table.fingerprint())));
-        sums.fold(0, u64::wrapping_add)
+        self.shared.with(|table| table.fingerprint())
     }
 
     /// Calls `see` with every record, in no order. A record that exists during the whole call is
     /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
     pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
-        for part in self.parts() {
-            part.records().for_each(part.now(), |key, entry| {
-                show(part, key, entry, &mut see);
-            });
-        }
+        self.shared.records().for_each(self.shared.now(), |key, entry| {
+            show(&self.shared, key, entry, &mut see);
+        });
     }
 
     /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` records or
@@ -464,43 +451,16 @@ impl RawTable {
     ) -> u64 {
         let mut shown = 0;
         let mut passed = 0;
-        self.scan_while(cursor, |part, key, entry| {
-            match show(part, key, entry, &mut see) {
+        // The keys of members have no special meaning in tables without collections.
+        let parts = if self.takes_collections() { Parts::Counters } else { Parts::All };
+        self.shared.records().scan_while(cursor, parts, self.shared.now(), |key, entry| {
+            match show(&self.shared, key, entry, &mut see) {
                 true => shown += 1,
                 false => passed += 1,
             }
             let is_enough = shown >= at_least || passed >= MOST_PASSED;
             if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
-    }
-
-    /// Continues a scan of the records that may show a key, until `see` breaks.
-    fn scan_while(
-        &self,
-        cursor: u64,
-        mut see: impl FnMut(&SharedTable, &[u8], EntryRef<'_>) -> ControlFlow<()>,
-    ) -> u64 {
-        let first = cursor >> POSITION_BITS;
-        let mut position = cursor & POSITION_MASK;
-        let mut enough = false;
-        for (number, part) in (0..).zip(self.parts()).skip(first as usize) {
-            // The scan stopped at the very end of the previous fragment, so it continues with this
-            // one.
-            if enough {
-                return number << POSITION_BITS;
-            }
-            // The keys of members have no special meaning in tables without collections.
-            let parts = if part.rules().has_collections { Parts::Counters } else { Parts::All };
-            position = part.records().scan_while(position, parts, part.now(), |key, entry| {
-                let more = see(part, key, entry);
-                enough |= more.is_break();
-                more
-            });
-            if position > 0 {
-                return number << POSITION_BITS | position;
-            }
-        }
-        0
     }
 
     /// Returns the kind of the table: set, ordered set or bag.
@@ -537,16 +497,16 @@ impl RawTable {
 
 /// Passes a scanned record to `see` if readers see it as a string. Returns false if they do not.
 fn show(
-    part: &SharedTable,
+    table: &SharedTable,
     stored: &[u8],
     entry: EntryRef<'_>,
     see: &mut impl FnMut(&[u8], RawRecord<'_>),
 ) -> bool {
     let mut is_shown = false;
-    part.fold(stored, entry, |key, entry| {
+    table.fold(stored, entry, |key, entry| {
         // The keys of members have no special meaning in tables without collections.
-        is_shown = Subject::of(key).aspect == Aspect::String || !part.rules().has_collections;
-        let shown = record(&entry, part.clock_offset()).filter(|_| is_shown);
+        is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
+        let shown = record(&entry, table.clock_offset()).filter(|_| is_shown);
         shown.into_iter().for_each(|record| see(key, record));
     });
     is_shown

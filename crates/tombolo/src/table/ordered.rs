@@ -1,17 +1,15 @@
 //! Reading tables in the order of their keys.
 
 use crate::model::error::ReadError;
-use crate::model::record::RawRecord;
+use crate::model::record::{RawRecord, record};
 use crate::table::RawTable;
-use crate::table::merged::{Range, in_order};
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::Kind;
+use tombolo_core::{EntryRef, Kind};
 
 impl RawTable {
     /// Calls `see` with the records from `from` to `to`, in the order of their keys' bytes, until
     /// `see` returns `Break`. It takes no lock. A record that exists during the whole call is shown
-    /// exactly once. If the table has several fragments, records are copied, up to 64 of each
-    /// fragment ahead.
+    /// exactly once.
     ///
     /// # Errors
     ///
@@ -132,6 +130,15 @@ impl RawTable {
         back: bool,
         mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) {
-        in_order(self.parts(), Range { from, to, back }, &mut see);
+        let Some(ordered) = self.shared.records().ordered() else { return };
+        let offset = self.shared.clock_offset();
+        let see = |key: &[u8], entry: EntryRef<'_>| {
+            record(&entry, offset).map_or(ControlFlow::Continue(()), |record| see(key, record))
+        };
+        if back {
+            ordered.range_back(from, to, self.shared.now(), see);
+        } else {
+            ordered.range(from, to, self.shared.now(), see);
+        }
     }
 }

@@ -9,7 +9,6 @@ use crate::engine::parts::membership::presence::{self, LOOK, Presence};
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::model::record::record;
-use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,17 +40,12 @@ pub(crate) fn remove(
     raw: &RawTable,
     belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
 ) {
-    let belongs: Arc<Belongs> = Arc::new(belongs);
-    for part in raw.parts() {
-        let cleaner =
-            Cleaner { raw: raw.lend(), part: Arc::clone(part), belongs: Arc::clone(&belongs) };
-        raw.engine()
-            .runtime()
-            .spawn(part.access().running().clone().run_until_cancelled_owned(cleaner.run()));
-    }
+    let cleaner = Cleaner { raw: raw.lend(), belongs: Arc::new(belongs) };
+    let running = raw.shared.access().running().clone();
+    raw.engine().runtime().spawn(running.run_until_cancelled_owned(cleaner.run()));
 }
 
-/// The writes of a fragment, and the state of the processes just afterwards.
+/// The writes of a table, and the state of the processes just afterwards.
 #[derive(Default)]
 struct Look {
     seen: Arc<VersionVector>,
@@ -135,11 +129,10 @@ fn is_majority(engine: &Engine) -> bool {
     (near.len() + 1, has_lowest) > (far.len(), false)
 }
 
-/// The clean-up of one fragment.
+/// The clean-up of one table.
 #[derive(Clone)]
 struct Cleaner {
     raw: RawTable,
-    part: Arc<SharedTable>,
     belongs: Arc<Belongs>,
 }
 
@@ -156,7 +149,7 @@ impl Cleaner {
             let mut plan = planner.plan(engine, self.look());
             let began = Millis(now().0.saturating_sub(engine.life().age()));
             // A clock that is set ahead must not make later writes look older than this process.
-            start = start.min(self.part.clock_offset().to_table(began));
+            start = start.min(self.raw.shared.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), Old::Before(start));
             let cause = Some(self.cause(&plan, &planner.before, &seen));
             if cause != last_cause || seen != searched && rested <= Instant::now() {
@@ -171,7 +164,7 @@ impl Cleaner {
 
     fn look(&self) -> Look {
         let engine = self.raw.engine();
-        let seen = Arc::new(self.part.peek(|table| table.seen()));
+        let seen = Arc::new(self.raw.shared.peek(|table| table.seen()));
         Look { seen, presence: presence::of(&engine.driver().lock(), engine.me()) }
     }
 
@@ -184,8 +177,10 @@ impl Cleaner {
         seen: &VersionVector,
     ) -> (Vec<String>, VersionVector) {
         let up = look.presence.iter().filter(|(_, presence)| **presence == Presence::Up);
-        let running: BTreeSet<_> =
-            up.map(|(id, _)| id.incarnation()).chain([self.part.me(), Incarnation::LOG]).collect();
+        let running: BTreeSet<_> = up
+            .map(|(id, _)| id.incarnation())
+            .chain([self.raw.shared.me(), Incarnation::LOG])
+            .collect();
         let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
         (plan.keys().cloned().collect(), others.collect())
     }
@@ -218,9 +213,9 @@ impl Cleaner {
     fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         let see = &mut |key: &[u8]| keys.push(key.into());
-        let next = self.part.records().scan_strings(cursor, PAGE, self.part.now(), see);
+        let next = self.raw.shared.records().scan_strings(cursor, PAGE, self.raw.shared.now(), see);
         let orphans = keys.into_iter().filter_map(|key| {
-            let siblings = self.part.records().siblings(&key, self.part.now());
+            let siblings = self.raw.shared.records().siblings(&key, self.raw.shared.now());
             let is_orphan = self.is_orphan(plan, &key, &siblings);
             is_orphan.then(|| (key, dots(&siblings)))
         });
@@ -235,33 +230,33 @@ impl Cleaner {
         if names.is_empty() {
             return false;
         }
-        let shown = match self.part.records().conflict(stored, self.part.now()) {
+        let shown = match self.raw.shared.records().conflict(stored, self.raw.shared.now()) {
             // An undecided key stays.
-            Some(all) => self.part.records().decide(stored, &all).unwrap_or(None),
-            None => self.part.get(stored).map(|kept| kept.entry().to_entry()),
+            Some(all) => self.raw.shared.records().decide(stored, &all).unwrap_or(None),
+            None => self.raw.shared.get(stored).map(|kept| kept.entry().to_entry()),
         };
-        let offset = self.part.clock_offset();
+        let offset = self.raw.shared.clock_offset();
         let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref(), offset)) else {
             return false;
         };
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);
-        engine.callbacks().tasks().call("remove_when_down", Some(self.part.name()), belongs)
+        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.shared.name()), belongs)
             == Ok(true)
     }
 
     /// Deletes the orphans that were not written again since the search.
     async fn delete(&self, orphans: &Arc<Orphans>) -> Result<(), WriteError> {
         let delete = |at: &mut Transaction<'_>| {
-            let part = Arc::clone(&self.part);
+            let table = Arc::clone(&self.raw.shared);
             let found = Arc::clone(orphans);
             at.spare(move |key| {
-                found.get(key) != Some(&dots(&part.records().siblings(key, part.now())))
+                found.get(key) != Some(&dots(&table.records().siblings(key, table.now())))
             });
             orphans.keys().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
         };
-        self.raw.write_with(&self.part, Ack::Local, LOOK, delete).await.map(drop)
+        self.raw.write_with(Ack::Local, LOOK, delete).await.map(drop)
     }
 }
 

@@ -21,11 +21,9 @@ impl Drop for PauseGuard {
     fn drop(&mut self) {
         let table = &self.table;
         table.turnstile().open(|| {
-            let engine = table.engine();
-            for part in table.parts() {
-                let Ok(()) =
-                    engine.command::<Infallible>(|node, now| Ok(node.unpause(now, part.id())));
-            }
+            let id = table.shared.id();
+            let Ok(()) =
+                table.engine().command::<Infallible>(|node, now| Ok(node.unpause(now, id)));
         });
     }
 }
@@ -74,11 +72,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
-        self.turnstile().close(|| {
-            for part in self.parts() {
-                self.engine().driver().lock().pause(part.id());
-            }
-        });
+        self.turnstile().close(|| self.engine().driver().lock().pause(self.shared.id()));
         PauseGuard { table: self.clone() }
     }
 
@@ -86,7 +80,7 @@ impl RawTable {
     /// would occupy another thread, unless it waits for [`RawTable::decongested`] first.
     #[inline]
     pub fn is_congested(&self) -> bool {
-        self.parts().iter().any(|part| part.congestion().is_there())
+        self.shared.congestion().is_there()
     }
 
     /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
@@ -95,9 +89,7 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn decongested(&self) {
-        for part in self.parts() {
-            part.congestion().eased().await;
-        }
+        self.shared.congestion().eased().await;
     }
 
     /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
@@ -180,7 +172,6 @@ impl RawTable {
     }
 
     pub(crate) fn turnstile(&self) -> &Turnstile {
-        // All fragments pause together, so they share the queue of the fragment with the empty key.
-        self.part(b"").access().turnstile()
+        self.shared.access().turnstile()
     }
 }

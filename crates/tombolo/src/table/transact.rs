@@ -3,8 +3,6 @@
 
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked, Receipt};
-use crate::shared::SharedTable;
-use crate::shared::fragment::Fragments;
 use crate::table::RawTable;
 use crate::table::key_watch::KeyWatch;
 use std::sync::Arc;
@@ -17,8 +15,6 @@ use tombolo_platform::timer;
 /// A call of a procedure, for [`RawTable::call`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Call<'a> {
-    /// In a table of several fragments, a key of the one that the call can use.
-    pub key: &'a [u8],
     /// The name that the procedure was [set](crate::Node::set_procedure) with.
     pub procedure: &'a str,
     /// The argument of the procedure.
@@ -40,13 +36,9 @@ impl RawTable {
     /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at
     /// one moment. It takes no lock. If writers come in between, `look` is called again, at last
     /// under the table's lock; so it must have no other effects.
-    ///
-    /// In a table of several fragments, each key is read at a moment of its own.
     #[inline]
-    pub fn look<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
-        let Some(parts) = &self.fragments else { return self.shared.look(look) };
-        let readers: Vec<_> = parts.iter().map(|part| part.records().clone()).collect();
-        look(&mut Transaction::new(&Fragments::all(&readers), self.shared.reading()))
+    pub fn look<R>(&self, look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        self.shared.look(look)
     }
 
     /// Does the same as [`RawTable::look`], and passes the [barrier](RawTable::barrier) of a strict
@@ -78,10 +70,10 @@ impl RawTable {
     /// that may block. It never holds up writers, and its memory counts for the
     /// [budget of clients](crate::raw::Account): the transaction's meter halts if that is used up.
     ///
-    /// Returns `None` if writers keep changing what it reads, or the table has several fragments.
+    /// Returns `None` if writers keep changing what it reads.
     /// A [call](RawTable::call) to the leader is not disturbed so.
     pub fn look_long<R>(&self, look: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
-        self.fragments.is_none().then(|| self.shared.look_long(look))?
+        self.shared.look_long(look)
     }
 
     /// Reads and changes several keys on this node, at once: no other write comes between, and
@@ -90,9 +82,8 @@ impl RawTable {
     /// `run`.
     ///
     /// `run` holds up every writer of the table, and must not use the table in any other way. It is
-    /// called again if the table has a resolver, and a key changes meanwhile. In a table of several
-    /// fragments, `key` chooses the one that `run` can use. In others any key will do. The keys of
-    /// a bag are sets.
+    /// called again if the table has a resolver, and a key changes meanwhile. The keys of a bag
+    /// are sets.
     ///
     /// # Errors
     ///
@@ -106,7 +97,7 @@ impl RawTable {
     /// # let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
     /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
     /// seats.insert(b"a", b"ada", None)?;
-    /// let moved = seats.try_transaction(b"a", Order::Table, |seats| {
+    /// let moved = seats.try_transaction( Order::Table, |seats| {
     ///     Ok::<_, WriteError>(!seats.exists(b"b") && seats.rename(b"a", b"b")?)
     /// });
     /// assert!(moved?.1);
@@ -116,35 +107,26 @@ impl RawTable {
     #[inline]
     pub fn try_transaction<R, E: From<WriteError>>(
         &self,
-        key: &[u8],
         order: Order,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
-        self.must_have_keys()?;
-        self.transact_in(self.part(key), order, |transaction| {
+        self.must_not_be_typed()?;
+        self.transact_in(order, |transaction| {
             transaction.show_sets();
             run(transaction)
         })
-    }
-
-    /// Refuses a table in which a transaction finds neither strings nor sets of bytes.
-    #[inline]
-    fn must_have_keys(&self) -> Result<(), WriteError> {
-        self.fragments.as_ref().map_or(Ok(()), |_| self.must_not_be_bag())?;
-        self.must_not_be_typed()
     }
 
     /// Does the same as [`RawTable::try_transaction`], in any kind of table.
     #[inline]
     pub(crate) fn transact_in<R, E: From<WriteError>>(
         &self,
-        part: &SharedTable,
         order: Order,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Option<Receipt>, R), E> {
         self.check(0)?;
-        let (seq, result) = part.transact(self.guard(), order, run)?;
-        Ok((seq.map(|seq| part.receipt(seq)), result))
+        let (seq, result) = self.shared.transact(self.guard(), order, run)?;
+        Ok((seq.map(|seq| self.shared.receipt(seq)), result))
     }
 
     /// Calls a procedure on the leader of this island, and returns its answer once this node and
@@ -171,29 +153,31 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<(Acked, Arc<[u8]>), WriteError> {
-        let Call { key, procedure, argument, long, unless_changed } = call;
+        let Call { procedure, argument, long, unless_changed } = call;
         let condition = || {
             let mut watches = unless_changed.iter();
             let both = |all: Reads, watch: &&KeyWatch| Some(all.and(watch.condition()?));
             watches.try_fold(Reads::default(), both).ok_or(Refused::Changed)
         };
-        self.must_have_keys()?;
-        let part = self.part(key);
+        self.must_not_be_typed()?;
         unless_changed.iter().try_for_each(|watch| watch.check_decided())?;
         let plain = data::Call { procedure, argument, is_long: long, ..data::Call::default() };
         let is_known = self.engine().procedures().find(procedure).is_some();
-        if is_known && !long && unless_changed.is_empty() && !part.rules().has_function {
+        if is_known && !long && unless_changed.is_empty() && !self.shared.rules().has_function {
             let run = |at: &mut Transaction<'_>| {
-                Ok::<_, WriteError>(self.engine().procedures().run(part, &plain, None, at)?)
+                Ok::<_, WriteError>(self.engine().procedures().run(
+                    &self.shared,
+                    &plain,
+                    None,
+                    at,
+                )?)
             };
-            if let Some((acked, answer)) =
-                self.try_here(part, Order::Leader, ack, timeout, run).await?
-            {
+            if let Some((acked, answer)) = self.try_here(Order::Leader, ack, timeout, run).await? {
                 return Ok((acked, answer.into()));
             }
         }
         let call = data::Call { condition: condition()?, ..plain.clone() };
-        let answered = self.ask_leader(part, call, ack, timeout).await;
+        let answered = self.ask_leader(call, ack, timeout).await;
         if !is_known || !matches!(answered, Err(WriteError::Refused(Refused::NoProcedure))) {
             return answered;
         }
@@ -202,8 +186,8 @@ impl RawTable {
         loop {
             self.barrier(timeout).await?;
             let call = data::Call { condition: condition()?, ..plain.clone() }.encode();
-            let proposed = self.propose_call(part, call).await?;
-            if let Some((acked, answer)) = self.submit(part, proposed, ack, timeout, begun).await? {
+            let proposed = self.propose_call(call).await?;
+            if let Some((acked, answer)) = self.submit(proposed, ack, timeout, begun).await? {
                 return Ok((acked, answer.into()));
             }
         }
@@ -213,12 +197,11 @@ impl RawTable {
     /// [`SharedTable::propose`].
     async fn propose_call(
         &self,
-        part: &Arc<SharedTable>,
         encoded: Arc<[u8]>,
     ) -> Result<(Draft, Result<Vec<u8>, WriteError>), WriteError> {
         let procedures = Arc::clone(self.engine().procedures());
         let guard = self.guard().cloned();
-        let part = Arc::clone(part);
+        let part = Arc::clone(&self.shared);
         let propose = move || {
             let call = data::Call::decode(&encoded).expect("this node has encoded the call");
             let run = |at: &mut Transaction<'_>, _: &[u8]| procedures.run(&part, &call, None, at);
@@ -237,8 +220,7 @@ impl RawTable {
     /// must have no other effects. The run whose result or error is returned saw a consistent
     /// state; earlier runs may not have. Each run costs a round trip to the leader.
     ///
-    /// In a table of several fragments, `key` chooses the one that `run` can use. In others any key
-    /// will do. [`Database::transaction`](crate::Database::transaction) has an example.
+    ///  [`Database::transaction`](crate::Database::transaction) has an example.
     ///
     /// # Errors
     ///
@@ -251,19 +233,17 @@ impl RawTable {
     /// removed.
     pub async fn transaction<R, E: From<WriteError>>(
         &self,
-        key: &[u8],
         ack: Ack,
         timeout: Duration,
         run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Acked, R), E> {
         self.must_not_be_bag()?;
         self.must_not_be_typed()?;
-        self.propose(self.part(key), ack, timeout, run).await
+        self.propose(ack, timeout, run).await
     }
 
     pub(crate) async fn propose<R, E: From<WriteError>>(
         &self,
-        part: &SharedTable,
         ack: Ack,
         timeout: Duration,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
@@ -273,7 +253,7 @@ impl RawTable {
             // A run on a strict table needs the leader's time.
             self.barrier(timeout).await?;
             if let Some(done) = self
-                .submit(part, part.propose(self.guard(), &mut run)?, ack, timeout, begun)
+                .submit(self.shared.propose(self.guard(), &mut run)?, ack, timeout, begun)
                 .await?
             {
                 return Ok(done);
@@ -285,7 +265,6 @@ impl RawTable {
     /// `None` if another run is needed.
     async fn submit<R, E: From<WriteError>>(
         &self,
-        part: &SharedTable,
         (draft, result): (Draft, Result<R, E>),
         ack: Ack,
         timeout: Duration,
@@ -293,7 +272,7 @@ impl RawTable {
     ) -> Result<Option<(Acked, R)>, E> {
         let mut argument = Vec::new();
         let call = data::Call::of_proposal(draft, &mut argument);
-        match self.ask_leader(part, call, ack, timeout).await {
+        match self.ask_leader(call, ack, timeout).await {
             Err(WriteError::Refused(Refused::Changed)) => {}
             answered => return Ok(Some((answered?.0, result?))),
         }
@@ -309,28 +288,26 @@ impl RawTable {
     /// does. Waits for its acknowledgements.
     pub(crate) async fn write_with<R, E: From<WriteError>>(
         &self,
-        part: &SharedTable,
         ack: Ack,
         timeout: Duration,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<(Acked, R), E> {
-        match self.try_here(part, Order::Table, ack, timeout, &mut run).await? {
+        match self.try_here(Order::Table, ack, timeout, &mut run).await? {
             Some(done) => Ok(done),
-            None => self.propose(part, ack, timeout, run).await,
+            None => self.propose(ack, timeout, run).await,
         }
     }
 
     /// Runs a transaction here, and waits for its acknowledgements. `None` if it needs the leader.
     async fn try_here<R, E: From<WriteError>>(
         &self,
-        part: &SharedTable,
         order: Order,
         ack: Ack,
         timeout: Duration,
         mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
     ) -> Result<Option<(Acked, R)>, E> {
         let mut failure = None;
-        let done = self.transact_in(part, order, |at| {
+        let done = self.transact_in(order, |at| {
             failure = None;
             // Any error will do that keeps the transaction from its commit.
             run(at).map_err(|error| failure = Some(error)).or(Err(WriteError::Stopped))
@@ -339,7 +316,7 @@ impl RawTable {
             Ok(done) => done,
             Err(WriteError::NotLeader) => return Ok(None),
             // Requests wait for the end of a pause.
-            Err(WriteError::Paused) if part.rules().needs_leader(order) => return Ok(None),
+            Err(WriteError::Paused) if self.shared.rules().needs_leader(order) => return Ok(None),
             Err(WriteError::Undecided) => return Err(WriteError::Undecided.into()),
             Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
         };
@@ -401,23 +378,22 @@ impl RawTable {
         Ok((acked, results.pop().ok_or(WriteError::Lost)?))
     }
 
-    /// Writes saved pieces of keys to a fragment, as one transaction where the table's consistency
+    /// Writes saved pieces of keys, as one transaction where the table's consistency
     /// says. Waits for its acknowledgements.
     pub(crate) async fn restore_pieces(
         &self,
-        part: &SharedTable,
         pieces: &[u8],
         ack: Ack,
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(data::saved::restore(at, pieces)?);
-        if self.try_here(part, Order::Table, ack, timeout, run).await?.is_some() {
+        if self.try_here(Order::Table, ack, timeout, run).await?.is_some() {
             return Ok(());
         }
-        match self.ask_leader(part, data::Call::of_restore(pieces), ack, timeout).await {
+        match self.ask_leader(data::Call::of_restore(pieces), ack, timeout).await {
             // Only this node can run it: it has the guard, or the table's function.
             Err(WriteError::Refused(Refused::NoProcedure)) => {
-                self.propose(part, ack, timeout, run).await?;
+                self.propose(ack, timeout, run).await?;
             }
             answered => drop(data::Call::results(&answered?.1).ok_or(WriteError::Lost)??),
         }
@@ -446,20 +422,19 @@ impl RawTable {
         timeout: Duration,
     ) -> Result<Acked, WriteError> {
         self.must_not_be_bag()?;
-        let part = self.part(ops.first().map_or(&[], |op| &op.key));
         let mut run = |at: &mut Transaction<'_>| {
             *results = ops.iter().map(|op| at.apply(op)).collect::<Result<_, _>>()?;
             Ok::<_, WriteError>(())
         };
-        if let Some((acked, ())) = self.try_here(part, order, ack, timeout, &mut run).await? {
+        if let Some((acked, ())) = self.try_here(order, ack, timeout, &mut run).await? {
             return Ok(acked);
         }
         let mut argument = Vec::new();
         let call = data::Call::of_operations(ops, &mut argument);
-        let (acked, answer) = match self.ask(part, call, ack, timeout).await {
+        let (acked, answer) = match self.ask(call, ack, timeout).await {
             // Only this node can run it: it has the guard, or the table's function.
             Err(WriteError::Refused(Refused::NoProcedure)) => {
-                return Ok(Box::pin(self.propose(part, ack, timeout, run)).await?.0);
+                return Ok(Box::pin(self.propose(ack, timeout, run)).await?.0);
             }
             answered => answered?,
         };

@@ -117,7 +117,7 @@ where
     {
         let one = One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key));
         let remove = self.table.call("remove");
-        remove.plain(one, |target, one| target.bag(|raw| Ok(raw.remove(&one.key)?.into())))
+        remove.plain(one, |target, one| target.bag(|raw| raw.remove(&one.key)))
     }
 
     /// Deletes one object. If it is not there, nothing is sent, and there is no receipt.
@@ -174,7 +174,7 @@ where
                         last = raw.remove_object(key, &stored)?.or(last);
                     }
                 }
-                Ok(last.into())
+                Ok(last)
             })
         })
     }

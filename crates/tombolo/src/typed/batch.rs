@@ -14,7 +14,7 @@ use tombolo_data::{AtomicOp, Edit, Expiry, Order};
 
 /// Writes of one [`Table`] that are made together, in their order; from [`Table::batch`]. Nothing
 /// is written before [`Batch::write`]. A reader that sees one of them sees all, on every
-/// node that is not [catching up](crate::Node::catching_up). All keys must lie in one fragment.
+/// node that is not [catching up](crate::Node::catching_up).
 #[must_use = "nothing is written before `write`"]
 pub struct Batch<K, V> {
     raw: RawBatch,
@@ -133,7 +133,7 @@ where
                     return Ok(options.operate(table, &ops, Order::Table).await?.0);
                 }
                 let receipt = options.in_turn(table, || batch.make()).await?;
-                Ok(table.all_acknowledged(&receipt.into(), options.ack, options.timeout).await?)
+                Ok(table.all_acknowledged(receipt, options.ack, options.timeout).await?)
             },
             |batch, options, within| {
                 within.apply(batch.table(), &operations(&batch, options)?, options)?;

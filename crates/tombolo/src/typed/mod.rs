@@ -165,7 +165,7 @@ impl<K, V> Table<K, V> {
     /// # Errors
     ///
     /// [`WriteError::Invalid`] unless the table has [`OwnerDown::Hide`](crate::OwnerDown::Hide),
-    /// [`WriteError::Fragments`] if it has several fragments, and those of a write.
+    /// and those of a write.
     pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
         self.call("lease").write_alone(move |raw, mut options| async move {
             options.in_turn(&raw, || Ok(())).await?;

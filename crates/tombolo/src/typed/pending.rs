@@ -89,11 +89,10 @@ impl Options {
             Ok::<Vec<_>, WriteError>(results.collect::<Result<_, _>>()?)
         };
         // An operation cannot name an owner, so the writes of a lease travel as a proposal.
-        let part = raw.part(&[]);
         let (acked, results) = match (lease, order) {
             (None, _) => raw.operate(ops, order, ack, timeout).await?,
-            (_, Order::Table) => Box::pin(raw.write_with(part, ack, timeout, run)).await?,
-            (_, Order::Leader) => Box::pin(raw.propose(part, ack, timeout, run)).await?,
+            (_, Order::Table) => Box::pin(raw.write_with(ack, timeout, run)).await?,
+            (_, Order::Leader) => Box::pin(raw.propose(ack, timeout, run)).await?,
         };
         Ok((acked, results.into_iter().next()))
     }

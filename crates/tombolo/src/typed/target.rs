@@ -5,9 +5,8 @@ use crate::clock::{millis, moment, now};
 use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::model::error::WriteError;
-use crate::model::receipt::Acked;
+use crate::model::receipt::{Acked, Receipt};
 use crate::table::RawTable;
-use crate::table::fragments::LastWrites;
 use std::time::SystemTime;
 use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
 use tombolo_store::Spot;
@@ -19,7 +18,8 @@ pub(super) struct Target<'t> {
     pub(super) expiry: Expiry,
     /// The operations that are executed together at the end. `None` if each is made at once.
     ops: Option<Vec<AtomicOp>>,
-    last: LastWrites,
+    /// The last write so far. A node that has it has all earlier ones.
+    last: Option<Receipt>,
 }
 
 type Done = Result<(), WriteError>;
@@ -27,7 +27,7 @@ type Done = Result<(), WriteError>;
 impl Target<'_> {
     #[inline]
     fn new(raw: &RawTable, expiry: Expiry, collects: bool) -> Target<'_> {
-        Target { raw, expiry, ops: collects.then(Vec::new), last: LastWrites::default() }
+        Target { raw, expiry, ops: collects.then(Vec::new), last: None }
     }
 
     /// Returns the expiry of a value that this node can write without an operation, or `None` if it
@@ -49,7 +49,7 @@ impl Target<'_> {
             let put = Edit::Put { value: value.into(), expiry: self.expiry };
             return self.execute(AtomicOp::new(key, put));
         };
-        self.raw.put_record(key, value, expires).map(|receipt| self.last.note(receipt))
+        self.raw.put_record(key, value, expires).map(|receipt| self.last = Some(receipt))
     }
 
     pub(super) fn put_many(&mut self, all: &[(&[u8], &[u8])]) -> Done {
@@ -57,14 +57,14 @@ impl Target<'_> {
             self.raw.check(all.iter().map(|it| it.0.len() + it.1.len()).max().unwrap_or(0))?;
             return all.iter().try_for_each(|(key, value)| self.put(key, value));
         };
-        self.raw.put_many(all, expires).map(|writes| self.last = writes)
+        self.raw.put_many(all, expires).map(|receipt| self.last = receipt.or(self.last))
     }
 
     pub(super) fn delete(&mut self, key: &[u8]) -> Done {
         if self.ops.is_some() {
             return self.execute(AtomicOp::new(key, Edit::Delete));
         }
-        self.raw.remove(key).map(|receipt| self.last.extend(receipt))
+        self.raw.remove(key).map(|receipt| self.last = receipt.or(self.last))
     }
 
     /// Reads and changes a key in one step.
@@ -74,23 +74,23 @@ impl Target<'_> {
             return Ok(());
         }
         let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.apply(&op)?);
-        let (receipt, _) = self.raw.transact_in(self.raw.part(&op.key), Order::Table, run)?;
-        self.last.extend(receipt);
+        let (receipt, _) = self.raw.transact_in(Order::Table, run)?;
+        self.last = receipt.or(self.last);
         Ok(())
     }
 
     /// Makes a write to a bag at once. A bag is never `ordered`, and has no transactions.
     pub(super) fn bag(
         &mut self,
-        write: impl FnOnce(&RawTable) -> Result<LastWrites, WriteError>,
+        write: impl FnOnce(&RawTable) -> Result<Option<Receipt>, WriteError>,
     ) -> Done {
-        write(self.raw).map(|writes| self.last.extend(writes.iter()))
+        write(self.raw).map(|receipt| self.last = receipt.or(self.last))
     }
 
     /// Executes the operations, if there are any, and waits for acknowledgements.
     async fn finish(self, options: Options) -> Result<Acked, WriteError> {
         let Some(ops) = self.ops.filter(|ops| !ops.is_empty()) else {
-            return Ok(self.raw.all_acknowledged(&self.last, options.ack, options.timeout).await?);
+            return Ok(self.raw.all_acknowledged(self.last, options.ack, options.timeout).await?);
         };
         // Boxed, because this future is large and most tables never need it.
         Ok(Box::pin(options.operate(self.raw, &ops, Order::Table)).await?.0)
@@ -118,7 +118,7 @@ impl<R> One<R> {
         rest: impl FnOnce() -> Result<R, EncodeError>,
     ) -> Result<One<R>, EncodeError> {
         let key = key?;
-        let spot = raw.part(&key).records().approach(&key);
+        let spot = raw.shared.records().approach(&key);
         Ok(One { rest: rest()?, key, spot })
     }
 }
@@ -134,7 +134,7 @@ impl One<()> {
 
 impl<R> Writes for One<R> {
     fn arrive(&self, raw: &RawTable) {
-        raw.part(&self.key).records().arrive(self.spot);
+        raw.shared.records().arrive(self.spot);
     }
 }
 

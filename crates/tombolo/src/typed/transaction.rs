@@ -4,10 +4,10 @@ use super::Table;
 use super::pending::{Call, Options, Write};
 use crate::model::error::WriteError;
 use crate::table::RawTable;
-use std::cell::{OnceCell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
-use tombolo_data::{self as data, AtomicOp, AtomicResult, TransactionError};
+use tombolo_data::{self as data, AtomicOp, AtomicResult};
 
 /// Reads and writes of several keys that take effect together; from [`Table::transaction`] and
 /// [`Database::transaction`](crate::Database::transaction).
@@ -30,40 +30,32 @@ impl fmt::Debug for Transaction<'_> {
 /// One run of a transaction's closure.
 struct Run<'r, 'a> {
     at: RefCell<&'r mut data::Transaction<'a>>,
-    /// The first key that was used.
-    first: OnceCell<Vec<u8>>,
 }
 
 /// A [`Run`] without its lifetimes.
 trait Access {
-    fn with(&self, key: &[u8], work: &mut dyn FnMut(&mut data::Transaction<'_>));
+    fn with(&self, work: &mut dyn FnMut(&mut data::Transaction<'_>));
 }
 
 impl Access for Run<'_, '_> {
-    fn with(&self, key: &[u8], work: &mut dyn FnMut(&mut data::Transaction<'_>)) {
-        self.first.get_or_init(|| key.to_vec());
+    fn with(&self, work: &mut dyn FnMut(&mut data::Transaction<'_>)) {
         work(&mut self.at.borrow_mut());
     }
 }
 
 /// The state that a handle reads: `()` for this node's copy, or a transaction.
 pub trait Source {
-    /// Calls `look`, which reads `key`.
-    fn look<R>(
-        &self,
-        table: &RawTable,
-        key: &[u8],
-        look: impl FnMut(&mut data::Transaction<'_>) -> R,
-    ) -> R;
+    /// Calls `look` with a transaction over this state.
+    fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R;
 
     /// Calls `see` with the value of a key of a table.
     fn value<R>(&self, table: &RawTable, key: &[u8], see: impl Fn(&[u8]) -> R) -> Option<R> {
-        self.look(table, key, |at| at.string(key, |it| it.map(|text| see(text.bytes()))).ok()?)
+        self.look(table, |at| at.string(key, |it| it.map(|text| see(text.bytes()))).ok()?)
     }
 
     /// Returns the time until a key expires.
     fn remaining(&self, table: &RawTable, key: &[u8]) -> Option<Duration> {
-        self.look(table, key, |at| {
+        self.look(table, |at| {
             let expires = at.value(key, |value| value.expires())?;
             Some(expires.duration_since(at.now()).unwrap_or_default())
         })
@@ -71,12 +63,7 @@ pub trait Source {
 }
 
 impl Source for () {
-    fn look<R>(
-        &self,
-        table: &RawTable,
-        _: &[u8],
-        look: impl FnMut(&mut data::Transaction<'_>) -> R,
-    ) -> R {
+    fn look<R>(&self, table: &RawTable, look: impl FnMut(&mut data::Transaction<'_>) -> R) -> R {
         table.look(look)
     }
 
@@ -94,12 +81,11 @@ impl Source for Transaction<'_> {
     fn look<R>(
         &self,
         table: &RawTable,
-        key: &[u8],
         mut look: impl FnMut(&mut data::Transaction<'_>) -> R,
     ) -> R {
         self.must_be_of(table);
         let mut seen = None;
-        self.run.with(key, &mut |at| seen = Some(look(at)));
+        self.run.with(&mut |at| seen = Some(look(at)));
         seen.expect("the closure was called")
     }
 }
@@ -154,11 +140,7 @@ impl<'t> Transaction<'t> {
     ) -> Result<Option<AtomicResult>, WriteError> {
         let mut first = None;
         for op in ops {
-            let result = match self.look(table, &op.key, |at| options.apply(at, op)) {
-                // The run that only finds the fragment cannot write.
-                Err(TransactionError::ReadOnly) => AtomicResult::Done(None),
-                result => result?,
-            };
+            let result = self.look(table, |at| options.apply(at, op))?;
             first.get_or_insert(result);
         }
         Ok(first)
@@ -180,14 +162,11 @@ async fn transact<R, E: From<WriteError>>(
     mut work: impl FnMut(Transaction<'_>) -> Result<R, E>,
     options: Options,
 ) -> Result<R, E> {
-    let mut run = |at: &mut data::Transaction<'_>| {
-        let run = Run { at: RefCell::new(at), first: OnceCell::new() };
-        (work(Transaction { table: &table, options, run: &run }), run.first.into_inner())
+    let run = |at: &mut data::Transaction<'_>| {
+        let run = Run { at: RefCell::new(at) };
+        work(Transaction { table: &table, options, run: &run })
     };
-    // A run that cannot write tells which fragment the transaction is about.
-    let first = table.fragments.as_ref().and_then(|_| table.look(|at| run(at).1));
-    let part = table.part(&first.unwrap_or_default());
-    Ok(table.propose(part, options.ack, options.timeout, |at| run(at).0).await?.1)
+    Ok(table.propose(options.ack, options.timeout, run).await?.1)
 }
 
 impl<K, V> Table<K, V> {
@@ -200,8 +179,7 @@ impl<K, V> Table<K, V> {
     /// or error is returned has seen one state of the table.
     ///
     /// Transactions and atomic operations are serializable within an island. Plain writes take part
-    /// in that order only in an `ordered` table. In a table of several fragments, all keys must lie
-    /// in the same one.
+    /// in that order only in an `ordered` table.
     ///
     /// # Errors
     ///

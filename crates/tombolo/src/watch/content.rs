@@ -33,8 +33,6 @@ impl Read {
 /// Position up to which a watch has read the table's content.
 #[derive(Default)]
 pub(super) struct Content {
-    /// Index of the fragment.
-    part: usize,
     at: At,
 }
 
@@ -42,7 +40,7 @@ pub(super) struct Content {
 enum At {
     #[default]
     Start,
-    /// Continue after this key, in an ordered fragment.
+    /// Continue after this key, in an ordered table.
     After(Vec<u8>),
     /// Continue at this scan cursor.
     Cursor(Cursor),
@@ -51,14 +49,12 @@ enum At {
 impl Content {
     /// Calls `see` with the next records that lie in `span`. A step may read many records and pass
     /// on none. Returns true once everything has been read.
-    pub(super) fn step<'t>(
+    pub(super) fn step(
         &mut self,
-        table: impl Fn(usize) -> Option<&'t SharedTable>,
+        table: &SharedTable,
         span: &Span,
         mut see: impl FnMut(&[u8], EntryRef<'_>),
     ) -> bool {
-        // All fragments have been read.
-        let Some(table) = table(self.part) else { return true };
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
             table.read(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
@@ -70,10 +66,8 @@ impl Content {
         } else {
             self.scan(table, span, &mut see)
         };
-        match next {
-            Some(at) => self.at = at,
-            None => *self = Content { part: self.part + 1, at: At::Start },
-        }
+        let Some(at) = next else { return true };
+        self.at = at;
         false
     }
 

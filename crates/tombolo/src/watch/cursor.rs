@@ -13,15 +13,14 @@ use tombolo_core::{Incarnation, TableId, UnknownWord};
 pub struct Cursor {
     pub(super) process: Incarnation,
     pub(super) table: TableId,
-    /// Number of the last change in each fragment; empty until the watch has emitted the whole
-    /// content.
-    pub(super) numbers: Vec<u64>,
+    /// Number of the last change; `None` until the watch has emitted the whole content.
+    pub(super) number: Option<u64>,
 }
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}-{:016x}", self.process.0, self.table.0)?;
-        self.numbers.iter().try_for_each(|number| write!(f, "-{number}"))
+        self.number.iter().try_for_each(|number| write!(f, "-{number}"))
     }
 }
 
@@ -30,11 +29,11 @@ impl FromStr for Cursor {
 
     fn from_str(text: &str) -> Result<Cursor, UnknownWord> {
         let parse = || {
-            let mut parts = text.split('-');
+            let mut parts = text.splitn(3, '-');
             let process = Incarnation(u64::from_str_radix(parts.next()?, 16).ok()?);
             let table = TableId(u64::from_str_radix(parts.next()?, 16).ok()?);
-            let numbers = parts.map(|part| part.parse().ok()).collect::<Option<Vec<u64>>>()?;
-            Some(Cursor { process, table, numbers })
+            let number = parts.next().map(str::parse).transpose().ok()?;
+            Some(Cursor { process, table, number })
         };
         parse().ok_or_else(|| {
             let known = "take the text of a cursor that a watch has given".to_owned();
@@ -49,11 +48,11 @@ mod tests {
 
     #[test]
     fn a_cursor_round_trips_through_text() {
-        for numbers in [vec![], vec![0], vec![7, u64::MAX, 3]] {
-            let cursor = Cursor { process: Incarnation(u64::MAX), table: TableId(1), numbers };
+        for number in [None, Some(0), Some(u64::MAX)] {
+            let cursor = Cursor { process: Incarnation(u64::MAX), table: TableId(1), number };
             assert_eq!(cursor.to_string().parse(), Ok(cursor));
         }
-        for wrong in ["", "1", "x-1", "1-x", "1-1-", "1-1--1", "1-1-x"] {
+        for wrong in ["", "1", "x-1", "1-x", "1-1-", "1-1--1", "1-1-x", "1-1-1-1"] {
             assert_eq!(wrong.parse::<Cursor>().unwrap_err().word, wrong);
         }
     }

@@ -163,6 +163,6 @@ impl RawTable {
     /// Returns the number of times that this node may have skipped writes. A node that was behind
     /// gets only the last value of each key, and so do its watches. Takes the table's lock.
     pub fn skips(&self) -> u64 {
-        self.parts().iter().map(|part| part.peek(|table| table.skips())).sum()
+        self.shared.peek(|table| table.skips())
     }
 }

@@ -28,7 +28,13 @@ use tombolo_store::Kept;
 /// node or when the table is dropped.
 pub struct Watch {
     span: Span,
-    places: Vec<Place>,
+    table: Arc<SharedTable>,
+    inbox: Arc<Inbox>,
+    /// Number of the last change that was read from the inbox or the feed.
+    read: u64,
+    /// Number of the last change that was emitted.
+    emitted: u64,
+
     shape: Shape,
     /// Events that are ready to be emitted.
     told: VecDeque<WatchEvent>,
@@ -37,23 +43,13 @@ pub struct Watch {
     tells_announcements: bool,
     /// Position in the table's content; `None` once all of it has been read.
     content: Option<Content>,
-    /// Changes to emit after the events in `told`, each with the index of its fragment.
-    changes: VecDeque<(usize, Arc<KeyChange>)>,
+    /// Changes to emit after the events in `told`.
+    changes: VecDeque<Arc<KeyChange>>,
     deadlines: Option<Deadlines>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 debug_as!(Watch, watch, span: watch.span);
-
-/// State of a watch in one fragment of the table.
-struct Place {
-    table: Arc<SharedTable>,
-    inbox: Arc<Inbox>,
-    /// Number of the last change that was read from the inbox or the feed.
-    read: u64,
-    /// Number of the last change that was emitted.
-    told: u64,
-}
 
 /// Layout of the table's records: plain values, or objects of a bag.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,13 +87,13 @@ impl Watch {
             _ => Shape::Values,
         };
         let span = Span::new(filter, shape != Shape::Values);
-        let place = |table: &Arc<SharedTable>| {
-            let inbox = table.hub().register(table, &span, engine.runtime());
-            Place { table: Arc::clone(table), inbox, read: 0, told: 0 }
-        };
-        let places: Vec<Place> = raw.parts().iter().map(place).collect();
+        let table = Arc::clone(&raw.shared);
+        let inbox = table.hub().register(&table, &span, engine.runtime());
         let mut watch = Watch {
-            places,
+            table,
+            inbox,
+            read: 0,
+            emitted: 0,
             span,
             shape,
             told: VecDeque::new(),
@@ -151,11 +147,9 @@ impl Watch {
         if let Poll::Ready(event) = self.poll(context) {
             return Poll::Ready(event);
         }
-        for place in &mut self.places {
-            // Skip the changes that the filter left out, because the feed may have dropped them.
-            place.read = place.table.hub().reach(&place.inbox, place.read);
-            place.inbox.fall_behind();
-        }
+        // Skip the changes that the filter left out, because the feed may have dropped them.
+        self.read = self.table.hub().reach(&self.inbox, self.read);
+        self.inbox.fall_behind();
         self.poll(context)
     }
 
@@ -164,12 +158,8 @@ impl Watch {
     /// [`WatchEvent::Current`] it stands for the beginning: a watch that continues from there emits
     /// [`WatchEvent::Reset`] first.
     pub fn cursor(&self) -> Cursor {
-        let mut numbers = Vec::new();
-        if self.content.is_none() && self.told.is_empty() {
-            numbers = (0..self.places.len()).map(|index| self.reach(index)).collect();
-        }
-        let first = &self.places[0].table;
-        Cursor { process: first.me(), table: first.id(), numbers }
+        let number = (self.content.is_none() && self.told.is_empty()).then(|| self.reach());
+        Cursor { process: self.table.me(), table: self.table.id(), number }
     }
 
     /// Returns the bytes of the keys and values that the watch keeps until they are taken.
@@ -179,44 +169,36 @@ impl Watch {
             // Only the table's content waits here.
             _ => 0,
         });
-        let changes = self.changes.iter().map(|(_, it)| it.key.len() + it.value.len());
-        told.chain(changes).chain(self.places.iter().map(|place| place.inbox.held())).sum()
+        let changes = self.changes.iter().map(|it| it.key.len() + it.value.len());
+        told.chain(changes).sum::<usize>() + self.inbox.held()
     }
 
-    fn reach(&self, index: usize) -> u64 {
-        let place = &self.places[index];
-        if self.changes.iter().any(|(of, _)| *of == index) {
+    fn reach(&self) -> u64 {
+        if !self.changes.is_empty() {
             // Changes that were read and not taken yet must come again after the cursor.
-            return place.told;
+            return self.emitted;
         }
-        place.table.hub().reach(&place.inbox, place.read)
+        self.table.hub().reach(&self.inbox, self.read)
     }
 
     fn goes_on_from(&mut self, cursor: &Cursor) -> bool {
-        let first = &self.places[0].table;
-        let mine = cursor.process == first.me() && cursor.table == first.id();
-        // A cursor from before the first `Current` has no numbers.
-        if !mine || cursor.numbers.len() != self.places.len() {
-            return false;
-        }
-        for (place, number) in self.places.iter_mut().zip(&cursor.numbers) {
-            place.read = *number;
-            place.told = *number;
-        }
+        let mine = cursor.process == self.table.me() && cursor.table == self.table.id();
+        // A cursor from before the first `Current` has no number.
+        let Some(number) = cursor.number.filter(|_| mine) else { return false };
+        self.read = number;
+        self.emitted = number;
         // A read of zero changes fails if the feed has dropped changes after the cursor.
-        self.places.iter().all(|place| place.table.changes_since(place.read, 0).is_ok())
+        self.table.changes_since(number, 0).is_ok()
     }
 
     /// Begins with the content of the table, or with the next change.
     fn begin(&mut self) {
         self.changes.clear();
         self.deadlines.iter_mut().for_each(Deadlines::clear);
-        for place in &mut self.places {
-            place.inbox.give_up();
-            // Note the feed's position before reading the content, so that no change is missed.
-            place.read = place.table.watch();
-            place.told = place.read;
-        }
+        self.inbox.give_up();
+        // Note the feed's position before reading the content, so that no change is missed.
+        self.read = self.table.watch();
+        self.emitted = self.read;
         self.content = self.tells_content.then(Content::default);
     }
 
@@ -241,34 +223,32 @@ impl Watch {
                 }
                 continue;
             }
-            if let Some((index, mut change)) = self.changes.pop_front() {
+            if let Some(mut change) = self.changes.pop_front() {
                 let mut last = change.number;
                 // A write of a number deletes its sums too, and is still one event.
-                while let Some((at, next)) = self.changes.front()
-                    && *at == index
+                while let Some(next) = self.changes.front()
                     && is_one_write(&change, next)
-                    && let Some((_, next)) = self.changes.pop_front()
+                    && let Some(next) = self.changes.pop_front()
                 {
                     last = next.number;
                     if counted_key(&next.key).is_none() {
                         change = next;
                     }
                 }
-                let place = &mut self.places[index];
-                place.told = last;
+                self.emitted = last;
                 let is_announcement =
-                    *change.key == *Announcement::RECORD && place.table.rules().has_collections;
+                    *change.key == *Announcement::RECORD && self.table.rules().has_collections;
                 let is_omitted =
                     if self.tells_announcements { change.is_announced } else { is_announcement };
-                if is_omitted || is_silent(&place.table, &change) {
+                if is_omitted || is_silent(&self.table, &change) {
                     continue;
                 }
-                let offset = place.table.clock_offset();
+                let offset = self.table.clock_offset();
                 // A number that is back by now has an announcement of its own.
-                let has_expired = self.tells_announcements && is_expiry(&place.table, &change);
-                let counted = (!has_expired).then(|| counted(&place.table, &change, offset));
+                let has_expired = self.tells_announcements && is_expiry(&self.table, &change);
+                let counted = (!has_expired).then(|| counted(&self.table, &change, offset));
                 let event = (counted.flatten())
-                    .unwrap_or_else(|| shown(&place.table, &change, self.shape, offset));
+                    .unwrap_or_else(|| shown(&self.table, &change, self.shape, offset));
                 let record = counted_key(&change.key).unwrap_or(&change.key);
                 self.told.extend(follow(&mut self.deadlines, record, event, offset));
                 continue;
@@ -277,7 +257,7 @@ impl Watch {
             // the feed.
             let is_over = self.ended.as_mut().poll(context).is_ready();
             if is_over {
-                self.places.iter().for_each(|place| drop(place.inbox.fall_behind()));
+                self.inbox.fall_behind();
             }
             match self.look(context, is_over) {
                 Looked::Progress => {}
@@ -289,17 +269,16 @@ impl Watch {
     }
 
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
-        let Watch { deadlines: Some(deadlines), places, .. } = self else { return Poll::Pending };
-        let shows = |record: &[u8]| places.iter().any(|place| place.table.get(record).is_some());
-        deadlines.next_due(context, &places[0].table, shows).map_or(Poll::Pending, Poll::Ready)
+        let Watch { deadlines: Some(deadlines), table, .. } = self else { return Poll::Pending };
+        let shows = |record: &[u8]| table.get(record).is_some();
+        deadlines.next_due(context, table, shows).map_or(Poll::Pending, Poll::Ready)
     }
 
     fn read_content(&mut self) {
-        let Watch { content, places, span, told, shape, deadlines, .. } = self;
+        let Watch { content, table, span, told, shape, deadlines, .. } = self;
         let Some(reading) = content else { return };
-        let part = |part: usize| places.get(part).map(|place| &*place.table);
-        let offset = places[0].table.clock_offset();
-        let all = reading.step(part, span, |record, entry| {
+        let offset = table.clock_offset();
+        let all = reading.step(table, span, |record, entry| {
             if let Some(value) = entry.value {
                 let (key, value) = named(&record.into(), value.into(), *shape);
                 let expires = entry.expires.map(|at| offset.shown(at));
@@ -314,35 +293,29 @@ impl Watch {
         }
     }
 
-    /// Looks for changes in the inbox of every fragment, or in its feed if the inbox had
-    /// overflowed. `is_over` says that no further changes will come.
+    /// Looks for changes in the inbox, or in the feed if the inbox had overflowed.
+    /// `is_over` says that no further changes will come.
     fn look(&mut self, context: &Context<'_>, is_over: bool) -> Looked {
-        let Watch { places, changes, span, .. } = self;
-        let mut looked = Looked::Idle;
-        for (index, place) in places.iter_mut().enumerate() {
-            match place.inbox.take(context) {
-                Found::Nothing => continue,
-                Found::Changes(found) => {
-                    place.read = found.back().map_or(place.read, |change| change.number);
-                    changes.extend(found.into_iter().map(|change| (index, change)));
-                }
-                Found::Behind => {
-                    let Ok(found) = place.table.changes_since(place.read, BATCH) else {
-                        return Looked::TooOld;
-                    };
-                    if is_over && found.is_empty() {
-                        continue;
-                    }
-                    place.read = found.last().map_or(place.read, |change| change.number);
-                    // Unlike the inbox, the feed has the changes of all keys.
-                    let wanted = found.into_iter().filter(|change| span.has(&change.key));
-                    changes.extend(wanted.map(|change| (index, change)));
-                    place.table.hub().join(&place.inbox, place.read);
-                }
+        match self.inbox.take(context) {
+            Found::Nothing => return Looked::Idle,
+            Found::Changes(found) => {
+                self.read = found.back().map_or(self.read, |change| change.number);
+                self.changes.extend(found);
             }
-            looked = Looked::Progress;
+            Found::Behind => {
+                let Ok(found) = self.table.changes_since(self.read, BATCH) else {
+                    return Looked::TooOld;
+                };
+                if is_over && found.is_empty() {
+                    return Looked::Idle;
+                }
+                self.read = found.last().map_or(self.read, |change| change.number);
+                // Unlike the inbox, the feed has the changes of all keys.
+                self.changes.extend(found.into_iter().filter(|change| self.span.has(&change.key)));
+                self.table.hub().join(&self.inbox, self.read);
+            }
         }
-        looked
+        Looked::Progress
     }
 }
 
@@ -356,9 +329,7 @@ impl Stream for Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        for place in &self.places {
-            place.table.hub().remove(&self.span, &place.inbox);
-        }
+        self.table.hub().remove(&self.span, &self.inbox);
     }
 }
 

@@ -210,9 +210,9 @@ async fn a_restore_revives_no_expired_collection() {
 }
 
 #[tokio::test]
-async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
+async fn a_dry_run_finds_the_objects_of_a_bag() {
     let node = start("n1", &[]).await;
-    let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     let bag = node.raw_table_with("bag", bag).await.unwrap();
     for key in 0..50 {
         bag.insert_object(&[key], b"object", None).unwrap();
@@ -221,12 +221,11 @@ async fn a_dry_run_finds_the_objects_of_a_bag_with_fragments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_is_one_moment_of_all_tables_and_fragments() {
+async fn a_backup_is_one_moment_of_all_tables() {
     let node = start("n1", &[]).await;
-    let split = Declaration { fragments: 4, ..Declaration::default() };
-    let split = node.raw_table_with("split", split).await.unwrap();
+    let first = node.raw_table_with("first", Declaration::default()).await.unwrap();
     let plain = node.raw_table_with("plain", Declaration::database(Consistency::Eventual)).await;
-    let tables = [split, plain.unwrap()];
+    let tables = [first, plain.unwrap()];
     // Writes one key after the other, so that every state is a prefix of the writes.
     let write = |number: u32| {
         let table = &tables[number as usize % 2];

@@ -95,7 +95,7 @@ pub fn transact<R>(
     table: &RawTable,
     mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, TransactionError>,
 ) -> Result<(Option<Receipt>, R), WriteError> {
-    table.try_transaction(b"", Order::Table, |at| Ok(run(at)?))
+    table.try_transaction(Order::Table, |at| Ok(run(at)?))
 }
 
 /// Runs `during` while the table's lock is held, so that the table takes in nothing from its peers.
@@ -150,5 +150,5 @@ pub async fn on_bytes<R>(
     database: &Database,
     run: impl FnMut(&mut Transaction<'_>) -> Result<R, WriteError>,
 ) -> Result<R, WriteError> {
-    Ok(database.raw().transaction(b"", Ack::All, PATIENCE, run).await?.1)
+    Ok(database.raw().transaction(Ack::All, PATIENCE, run).await?.1)
 }

@@ -35,12 +35,11 @@ async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_tol
     let (nodes, _) = cluster(3).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     let minute = Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::default() };
-    let several = Declaration { fragments: 3, ..Declaration::default() };
     let pairs = [
         [newest.clone(), minute.clone()],
         [minute, newest],
         [of_kind(Kind::Set), of_kind(Kind::OrderedSet)],
-        [of_kind(Kind::OrderedSet), several],
+        [of_kind(Kind::OrderedSet), of_kind(Kind::Set)],
     ];
     for (number, pair) in pairs.into_iter().enumerate() {
         let name = format!("t{number}");

@@ -488,7 +488,7 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
 async fn records_of_ended_processes_do_not_return_from_snapshots() {
     tokio::join!(
         power_cut(Declaration::default(), true),
-        power_cut(Declaration { fragments: 2, ..Declaration::default() }, false),
+        power_cut(Declaration::default(), false),
         power_cut(
             Declaration { consistency: Consistency::Ordered, ..Declaration::default() },
             false

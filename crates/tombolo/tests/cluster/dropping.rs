@@ -55,19 +55,18 @@ async fn a_watch_tells_all_changes_of_a_table_that_was_dropped_meanwhile() {
 }
 
 #[apply(simulated)]
-async fn a_table_with_fragments_is_dropped_whole() {
+async fn a_table_can_be_dropped_and_created_repeatedly() {
     let (nodes, _) = cluster(2).await;
-    let spread = Declaration { fragments: 4, ..Declaration::default() };
     for round in 0..3u8 {
-        let table = nodes[0].raw_table_with("spread", spread.clone()).await.unwrap();
+        let table = nodes[0].raw_table_with("again", Declaration::default()).await.unwrap();
         assert!(table.is_empty(), "round {round}");
         for key in 0..50u8 {
             table.insert(&[key], &[round], None).unwrap();
         }
-        let other = nodes[1].raw_table_with("spread", spread.clone()).await.unwrap();
+        let other = nodes[1].raw_table_with("again", Declaration::default()).await.unwrap();
         equal(&[table, other]).await;
-        nodes[usize::from(round % 2)].admin().drop_table("spread").await.unwrap();
-        until("it is gone", || nodes.iter().all(|node| lacks(node, "spread"))).await;
+        nodes[usize::from(round % 2)].admin().drop_table("again").await.unwrap();
+        until("it is gone", || nodes.iter().all(|node| lacks(node, "again"))).await;
     }
 }
 

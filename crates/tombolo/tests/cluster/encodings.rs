@@ -162,8 +162,8 @@ async fn raw_writes_of_other_bytes_are_refused() {
         bag.raw().insert_object(key, b"two", None).err(),
         raw.write(&[AtomicOp::new(*key, text)], Ack::All, PATIENCE).await.err(),
         raw.write_atomic(AtomicOp::new(*key, Edit::Add(1)), Ack::All, PATIENCE).await.err(),
-        raw.try_transaction(key, Order::Table, nothing).err(),
-        raw.transaction(key, Ack::All, PATIENCE, nothing).await.err(),
+        raw.try_transaction(Order::Table, nothing).err(),
+        raw.transaction(Ack::All, PATIENCE, nothing).await.err(),
         raw.call(Call::default(), Ack::All, PATIENCE).await.err(),
     ];
     assert!(errors.iter().all(|error| *error == Some(WriteError::Typed)), "{errors:?}");

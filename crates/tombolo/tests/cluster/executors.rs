@@ -117,7 +117,7 @@ fn call_raw(db: &Database) {
     let op = || AtomicOp::new("raw", Edit::Add(1));
     each!(raw.writable(), raw.decongested(), raw.unpaused(), raw.barrier(SHORT));
     each!(raw.look_latest(SHORT, |_| ()));
-    each!(raw.transaction(b"", Ack::All, SHORT, |_| Ok::<_, WriteError>(())));
+    each!(raw.transaction(Ack::All, SHORT, |_| Ok::<_, WriteError>(())));
     each!(raw.write(&[op()], Ack::All, SHORT), raw.write_atomic(op(), Ack::All, SHORT));
     each!(raw.call(Call::default(), Ack::All, SHORT), raw.undo("0", Ack::All, SHORT));
     each!(raw.resolve(b"key", Choice::Value(b"1"), None, Ack::All, SHORT));

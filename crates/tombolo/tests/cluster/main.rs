@@ -23,7 +23,6 @@ mod encodings;
 mod encryption;
 mod executors;
 mod expiries;
-mod fragments;
 mod handles;
 mod healing;
 mod hooks;

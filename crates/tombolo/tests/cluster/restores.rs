@@ -21,7 +21,7 @@ async fn write(
     mut run: impl FnMut(&mut Transaction<'_>) -> Result<(), TransactionError>,
 ) {
     let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(run(at)?);
-    table.transaction(b"", Ack::All, PATIENCE, run).await.unwrap();
+    table.transaction(Ack::All, PATIENCE, run).await.unwrap();
 }
 
 /// Returns type, value and expiry of every key as text. The names of elements are left out.
@@ -192,7 +192,7 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     let (nodes, tables) = database().await;
-    let bag = Declaration { kind: Kind::Bag, fragments: 4, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
     let bag = nodes[2].raw_table_with("bag", bag).await.unwrap();
     bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
@@ -298,4 +298,38 @@ async fn a_stream_that_is_restored_in_a_split_delivers_the_entries_of_the_other_
     until("the islands have merged", || (0..3).all(has_both)).await;
     let delivered = streams[0].wait_deliver("g", "c", 9, PATIENCE).await.unwrap();
     assert!(delivered.iter().map(|(id, _)| *id).eq([saved, other]));
+}
+
+/// The file was written by release 0.3.0. Its tables `plain`, `sorted` and `bag` have 4, 3 and 8
+/// fragments. Each has the keys `key:000` to `key:099`, and the value of `key:N` is `value:N`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_with_fragments_restores_into_one_table() {
+    let file = include_bytes!("fragments-0.3.0.backup");
+    let (nodes, _) = cluster(2).await;
+    let record = |n| (format!("key:{n:03}").into_bytes(), format!("value:{n:03}").into_bytes());
+    let saved: Vec<_> = (0..100).map(record).collect();
+    let check = |node: &Node| {
+        let [plain, sorted, bag] = ["plain", "sorted", "bag"].map(|it| node.raw_table(it).unwrap());
+        assert_eq!(plain.declaration(), Declaration::database(Consistency::Eventual));
+        assert_eq!((sorted.kind(), bag.kind(), bag.len()), (Kind::OrderedSet, Kind::Bag, 100));
+        assert_eq!((&content(&plain), &content(&sorted)), (&saved, &saved));
+        assert!(saved.iter().all(|(key, value)| bag.contains_object(key, value)));
+    };
+    let only = |name: &str| RestoreOptions { only: Some(name.to_owned()), ..Default::default() };
+    for name in ["plain", "sorted", "bag"] {
+        let report = try_restore(&nodes[0], file, only(name)).await.unwrap();
+        assert_eq!(report.tables[0].added, 100);
+    }
+    nodes.iter().for_each(check);
+
+    // The file alternates between the fragments. An exact restore must not take the keys of one
+    // fragment for all keys of the table, and delete those of the others.
+    let plain = nodes[0].raw_table("plain").unwrap();
+    plain.insert(b"extra", b"v", None).unwrap();
+    plain.insert(b"key:001", b"changed", None).unwrap();
+    plain.remove(b"key:002").unwrap();
+    let exact = RestoreOptions { exact: true, ..only("plain") };
+    let report = try_restore(&nodes[0], file, exact).await.unwrap().tables.remove(0);
+    assert_eq!((report.same, report.changed, report.added, report.deleted), (98, 1, 1, 1));
+    nodes.iter().for_each(check);
 }

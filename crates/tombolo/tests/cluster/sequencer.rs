@@ -287,6 +287,6 @@ async fn upkeep_frees_an_expired_collection_on_all_nodes(cluster: Cluster) {
         let soon = at.now() + Duration::from_millis(200);
         at.set_expiry(b"set", Some(soon)).map_err(WriteError::from)
     };
-    cluster.tables[1].transaction(b"", Ack::All, PATIENCE, fill).await.unwrap();
+    cluster.tables[1].transaction(Ack::All, PATIENCE, fill).await.unwrap();
     until("no record is left", || cluster.tables.iter().all(RawTable::is_empty)).await;
 }

@@ -5,7 +5,7 @@ use crate::common::{
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use tombolo::raw::{Call, Order, RawTable, Transaction, TransactionError};
+use tombolo::raw::{Call, RawTable, Transaction, TransactionError};
 use tombolo::{Ack, Consistency, Declaration, Node, Policy, Refused, WriteError};
 
 const ACCOUNTS: [&[u8]; 4] = [b"a", b"b", b"c", b"d"];
@@ -239,23 +239,6 @@ async fn a_transaction_that_exceeds_the_memory_is_refused_and_writes_nothing() {
     assert_eq!(endless, Err(WriteError::MemoryFull));
     assert_eq!(written, 100);
     assert_eq!(table.len(), 0);
-}
-
-#[tokio::test]
-async fn a_transaction_stays_in_one_fragment() {
-    let node = builder("n").start().await.unwrap();
-    let split = Declaration { fragments: 4, ..Declaration::default() };
-    let table = node.raw_table_with("t", split).await.unwrap();
-    let all = transact(&table, |at| {
-        at.put(b"0", b"", None)?;
-        (1..50_u8).try_for_each(|key| at.put(&[key], b"", None))
-    });
-    assert_eq!(all.unwrap_err(), WriteError::Fragments);
-    assert_eq!(table.len(), 0);
-    let bag = Declaration { kind: tombolo::Kind::Bag, fragments: 4, ..Declaration::default() };
-    let bag = node.raw_table_with("bag", bag).await.unwrap();
-    let refused = bag.try_transaction(b"0", Order::Table, |_| Ok::<_, WriteError>(()));
-    assert!(matches!(refused, Err(WriteError::Kind(_))), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,11 +46,9 @@ async fn three_nodes_spend_exactly_what_is_there_and_a_failure_writes_nothing() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_finds_its_fragment_and_is_refused_across_several() {
+async fn a_transaction_reads_the_expiry_that_it_has_set() {
     let (nodes, _) = cluster(1).await;
-    let declared = Declaration { fragments: 8, ..Declaration::default() };
-    let table =
-        nodes[0].open::<Table<u32, u32>>(Definition::declared("spread", declared)).await.unwrap();
+    let table = nodes[0].open::<Table<u32, u32>>("numbers").await.unwrap();
     for key in 0..20 {
         let hour = Duration::from_secs(3_600);
         let left = table.transaction(|t| {
@@ -63,7 +61,7 @@ async fn a_transaction_finds_its_fragment_and_is_refused_across_several() {
     let all = table
         .transaction(|t| (0..20).try_for_each(|key| t.write(table.remove(&key)).map(drop)))
         .await;
-    assert_eq!((all, table.len()), (Err(WriteError::Fragments), 20));
+    assert_eq!((all, table.len()), (Ok(()), 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]

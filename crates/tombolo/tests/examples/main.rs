@@ -51,14 +51,6 @@ fn discovery_backend() {
 }
 
 #[test]
-fn fragments() {
-    let text = run_with("fragments", |command| {
-        command.arg("2000");
-    });
-    assert_eq!(text.lines().count(), 6, "{text}");
-}
-
-#[test]
 fn every_example_is_run() {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("examples");
     let tests = [include_str!("main.rs"), include_str!("killed.rs")].concat();

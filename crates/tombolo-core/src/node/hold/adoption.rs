@@ -18,12 +18,10 @@ use alloc::vec::Vec;
 use core::mem;
 
 impl Holds {
-    /// Returns true if any fragment of a table lacks writes that it has adopted.
+    /// Returns true if a table lacks writes that it has adopted.
     pub(in crate::node) fn lacks_adopted(&self, cx: &Context<impl Tables>, id: TableId) -> bool {
-        cx.catalog[id].fragments.iter().any(|id| {
-            let has = |writes| cx.catalog.with(*id, |table| table.origins().covers_all(writes));
-            !self.adopted.get(id).is_none_or(has)
-        })
+        let has = |writes| cx.catalog.with(id, |table| table.origins().covers_all(writes));
+        !self.adopted.get(&id).is_none_or(has)
     }
 }
 
@@ -35,9 +33,8 @@ impl<T: Tables> Holding<'_, T> {
             return;
         }
         self.holds.adopted.entry(id).or_default().join(&news);
-        let home = self.home(id);
-        if self.holds.sources.insert((home, peer)) {
-            self.holds.sources.retain(|(table, source)| *table != home || *source == peer);
+        if self.holds.sources.insert((id, peer)) {
+            self.holds.sources.retain(|(table, source)| *table != id || *source == peer);
         }
         // The previews of other islands know nothing of the conflicts with these writes.
         for ((table, other), held) in &mut self.holds.held {
@@ -73,16 +70,14 @@ impl<T: Tables> Holding<'_, T> {
     /// Returns true if the table cannot speak for an island yet, because it lacks adopted writes.
     /// An open one waits only for those that a peer can send.
     pub(super) fn is_changing_sides(&self, id: TableId) -> bool {
-        let is_coming = |&id: &TableId| {
+        let is_coming = || {
             let Some(adopted) = self.holds.adopted.get(&id) else { return false };
             let missing = self.unseen(id, adopted);
             let peers = self.replication[id].peers().filter(|peer| !self.is_rival(*peer, id));
             let mut reports = peers.filter_map(|it| self.reported(it, id));
             reports.any(|seen| missing.beyond(&seen) != missing)
         };
-        let known = &self.cx.catalog[id];
-        self.holds.lacks_adopted(self.cx, id)
-            && (!known.writable || known.fragments.iter().any(is_coming))
+        self.holds.lacks_adopted(self.cx, id) && (!self.cx.catalog[id].writable || is_coming())
     }
 
     /// Those of `writes` that are new, and whose origins do not replicate with this copy.
@@ -94,13 +89,11 @@ impl<T: Tables> Holding<'_, T> {
         self.unseen(id, writes).iter().filter(is_foreign).collect()
     }
 
-    /// Returns true if `peer` is a rival, given that its copy of the fragment `id` has `writes`.
+    /// Returns true if `peer` is a rival, given that its copy of the table has `writes`.
     fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
-        let of = |it| if it == id { Some(writes.clone()) } else { self.reported(peer, it) };
-        let all = || self.cx.catalog[id].fragments.iter().filter_map(|it| Some((*it, of(*it)?)));
-        !self.holds.sources.contains(&(self.home(id), peer))
-            && all().any(|(id, writes)| !self.includes_adopted(id, &writes))
-            && all().any(|(id, writes)| !self.foreign(id, &writes).is_empty())
+        !self.holds.sources.contains(&(id, peer))
+            && !self.includes_adopted(id, writes)
+            && !self.foreign(id, writes).is_empty()
     }
 
     /// Returns true if `peer` is a rival, by its reports.
@@ -110,8 +103,7 @@ impl<T: Tables> Holding<'_, T> {
     }
 
     fn has_adopted(&self, id: TableId) -> bool {
-        let has = |id| self.holds.adopted.contains_key(id);
-        self.keeps_apart(id) && self.cx.catalog[id].fragments.iter().any(has)
+        self.keeps_apart(id) && self.holds.adopted.contains_key(&id)
     }
 
     /// Abandons the sync with `peer` if its response shows it to be a rival. Beyond the peer's
@@ -134,23 +126,23 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    /// Tells the rivals in these tables that they are, and returns them for each fragment.
+    /// Tells the rivals in these tables that they are, and returns them with their tables.
     pub(in crate::node) fn tell_rivals(
         &mut self,
         awake: &[TableId],
     ) -> BTreeSet<(Incarnation, TableId)> {
         awake.iter().for_each(|id| self.trim_adopted(*id));
         let mut sources = mem::take(&mut self.holds.sources);
-        sources.retain(|(home, _)| self.has_adopted(*home));
+        sources.retain(|(id, _)| self.has_adopted(*id));
         self.holds.sources = sources;
-        let concerned = awake.iter().filter(|id| self.has_adopted(**id));
-        let homes: BTreeSet<_> = concerned.map(|id| self.home(*id)).collect();
+        let concerned: BTreeSet<_> =
+            awake.iter().copied().filter(|id| self.has_adopted(*id)).collect();
         let mut rivals = BTreeSet::new();
-        for home in homes {
-            for peer in self.replication[home].peers().collect::<Vec<_>>() {
-                if self.is_rival(peer, home) {
-                    self.say_apart(peer, home, false);
-                    rivals.extend(self.cx.catalog[home].fragments.iter().map(|id| (peer, *id)));
+        for id in concerned {
+            for peer in self.replication[id].peers().collect::<Vec<_>>() {
+                if self.is_rival(peer, id) {
+                    self.say_apart(peer, id, false);
+                    rivals.insert((peer, id));
                 }
             }
         }
@@ -165,11 +157,9 @@ impl<T: Tables> Holding<'_, T> {
         // The reports on a new link may still be on their way.
         let is_met = |peer| cx.links.get(peer).is_some_and(|it| self.now.since(it.since) >= long);
         let fits = |peer| {
-            cx.catalog[id].fragments.iter().all(|&id| {
-                let seen = self.reported(peer, id).unwrap_or_default();
-                self.includes_adopted(id, &seen)
-                    && self.holds.get(peer, id).is_none_or(|held| seen.includes(&held.mine))
-            })
+            let seen = self.reported(peer, id).unwrap_or_default();
+            self.includes_adopted(id, &seen)
+                && self.holds.get(peer, id).is_none_or(|held| seen.includes(&held.mine))
         };
         let mut members = cx.members.others().map(|known| known.member.id.incarnation());
         !cx.catalog[id].writable

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 impl<T: Tables> Holding<'_, T> {
     /// Ends the hold of a peer, whatever its island has written.
     pub(in crate::node) fn merge(&mut self, peer: Incarnation, id: TableId) {
-        self.holds.sources.insert((self.home(id), peer));
+        self.holds.sources.insert((id, peer));
         self.release(peer, id);
     }
 
@@ -22,18 +22,18 @@ impl<T: Tables> Holding<'_, T> {
         if self.cx.catalog[id].declaration.policy != Policy::YieldIsland {
             return;
         }
-        let Some(Held { since, island: Some(theirs), .. }) = self.holds.get(peer, id) else {
+        let Some(Held {
+            since,
+            island: Some(theirs),
+            stage: Stage::Apart,
+            preview: Some((preview, _)),
+            ..
+        }) = self.holds.get(peer, id)
+        else {
             return;
         };
-        // One decision applies to all fragments, so every fragment needs a preview first.
-        let mut conflicts = 0;
-        for id in self.unmerged(peer, id) {
-            let held = self.holds.get(peer, id).filter(|held| held.stage == Stage::Apart);
-            let Some(Held { preview: Some((preview, _)), .. }) = held else { return };
-            conflicts += preview.conflicts;
-        }
-        if conflicts == 0 {
-            return self.cx.catalog.fragments(id).iter().for_each(|id| self.merge(peer, *id));
+        if preview.conflicts == 0 {
+            return self.merge(peer, id);
         }
         let mine = self.island(peer, id);
         // The node with the lowest name decides for its island. If it has no link to the peer,
@@ -41,7 +41,7 @@ impl<T: Tables> Holding<'_, T> {
         let leads = mine.1 == self.cx.settings.id.name;
         let long = self.now.since(*since) >= 10 * self.cx.settings.sync_interval;
         if mine > *theirs && (leads || long) {
-            self.cx.catalog.fragments(id).iter().for_each(|id| self.speak(peer, *id));
+            self.speak(peer, id);
         }
     }
 
@@ -72,19 +72,19 @@ impl<T: Tables> Holding<'_, T> {
     pub(in crate::node) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
         let mut held = self.held_of(name)?;
         held.retain(|(peer, id)| !self.holds.is_short(*peer, *id));
-        let home = self.cx.catalog.id_of(name);
+        let table = self.cx.catalog.id_of(name);
         // A table that is being filled cannot be chosen as a side yet.
-        if held.is_empty() || !self.cx.catalog[home].writable {
+        if held.is_empty() || !self.cx.catalog[table].writable {
             return Err(AdminError::NothingHeld(name.into()));
         }
-        self.cx.wake(home);
+        self.cx.wake(table);
         held.into_iter().for_each(|(peer, id)| self.speak(peer, id));
         Ok(())
     }
 
     fn held_of(&self, name: &str) -> Result<Vec<(Incarnation, TableId)>, AdminError> {
-        let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
-        let held = self.holds.within(&self.cx.catalog[home].fragments);
+        let table = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
+        let held = self.holds.within(&[table]);
         if held.is_empty() { Err(AdminError::NothingHeld(name.into())) } else { Ok(held) }
     }
 

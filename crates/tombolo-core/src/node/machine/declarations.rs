@@ -3,7 +3,6 @@
 use super::Node;
 use crate::declaration::{Declaration, DeclarationError, Epochs};
 use crate::error::{AdminError, DeclarationMismatch, DeclareError};
-use crate::fragment;
 use crate::id::{Incarnation, TableId};
 use crate::members::Member;
 use crate::message::{Dropped, Message};
@@ -11,13 +10,14 @@ use crate::node::agreement::{Agreement, agree};
 use crate::node::catalog::{Declared, Mismatch};
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
+use crate::table_name::split_name;
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Number of tables, fragments included, up to which this node creates the tables of its peers.
+/// Number of tables up to which this node creates the tables of its peers.
 const MOST_TABLES: usize = 32_768;
 
 impl<T: Tables> Node<T> {
@@ -41,9 +41,7 @@ impl<T: Tables> Node<T> {
         }
         // This limit applies only to local declarations. Peers' tables have a higher one, because
         // all nodes need the same tables.
-        let is_full =
-            self.cx.catalog.len() + usize::from(declaration.fragments) > DeclareError::MOST;
-        if is_full || !self.cx.catalog.has_ids_for(name, &declaration) {
+        if self.cx.catalog.len() >= DeclareError::MOST {
             return Err(DeclareError::TooMany(name.into()));
         }
         self.add_table(now, name, &declaration, &Epochs::default());
@@ -80,33 +78,31 @@ impl<T: Tables> Node<T> {
         epochs: Epochs,
         members: &[Member],
     ) -> Result<(TableId, Vec<Effect>), DeclareError> {
-        let (base, generation, fragment) = fragment::split_name(name);
-        check(&declaration, fragment)?;
+        let (base, generation) = split_name(name);
+        declaration.check()?;
         if generation < self.generation(base) {
             return Err(DeclareError::Dropped(base.into()));
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
-        let id = TableId::of(name);
-        let home = self.id_of(base);
+        let id = self.id_of(base);
         // A declaration that was never in use gives way, as it does to that of a peer. An empty
         // table gives way to a strict one, whose log cannot leave it out.
         let is_unused = |known: &Declared| {
             let is_empty =
-                || declaration.is_strict() && self.cx.catalog.with(home, |it| it.is_empty());
+                || declaration.is_strict() && self.cx.catalog.with(id, |it| it.is_empty());
             !known.declaration.can_become(&declaration)
                 && (!known.epochs.is_settled() || is_empty())
         };
-        if self.cx.catalog.get(home).is_some_and(is_unused) {
-            self.remove_table(home);
+        if self.cx.catalog.get(id).is_some_and(is_unused) {
+            self.remove_table(id);
         }
-        // The snapshot of another fragment may have created the whole table, perhaps with an older
-        // declaration.
+        // The table may exist already, perhaps with an older declaration.
         if let Some(known) = self.cx.catalog.get(id) {
             if !known.declaration.can_become(&declaration) {
                 return Err(self.refuse(id, declaration));
             }
             if epochs.outlasts(&declaration, &known.epochs, &known.declaration) {
-                self.cx.adopt(home, &declaration, &epochs);
+                self.cx.adopt(id, &declaration, &epochs);
             }
             return Ok((id, self.cx.effects.take()));
         }
@@ -114,7 +110,7 @@ impl<T: Tables> Node<T> {
         self.learn_members(now, members);
         self.add_table(now, base, &declaration, &epochs);
         self.cx.catalog.settle(id);
-        self.cx.catalog.fragments(id).iter().for_each(|id| self.replication.on_restored(*id));
+        self.replication.on_restored(id);
         Ok((id, self.cx.effects.take()))
     }
 
@@ -140,13 +136,13 @@ impl<T: Tables> Node<T> {
     /// and is replicated as before.
     pub fn set_logged(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.logged.set_names(names) {
-            let Some(home) = self.cx.catalog.find(&name) else { continue };
-            if !self.cx.catalog[home].epochs.is_settled() {
-                self.remove_table(home);
+            let Some(id) = self.cx.catalog.find(&name) else { continue };
+            if !self.cx.catalog[id].epochs.is_settled() {
+                self.remove_table(id);
                 continue;
             }
             // The peers may have set it aside, before it was in use.
-            self.cx.catalog.fragments(home).iter().for_each(|id| self.cx.declare_to_all(*id));
+            self.cx.declare_to_all(id);
         }
         for ((from, name), (declaration, epochs)) in self.logged.take_set_aside() {
             self.on_declare(now, from, &name, &declaration, &epochs);
@@ -168,16 +164,15 @@ impl<T: Tables> Node<T> {
         name: &str,
         declaration: Declaration,
     ) -> Result<Vec<Effect>, AdminError> {
-        let home = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
-        let known = &self.cx.catalog[home];
+        let id = self.cx.catalog.find(name).ok_or_else(|| AdminError::NoTable(name.into()))?;
+        let known = &self.cx.catalog[id];
         known.declaration.check_alteration(name, &declaration)?;
         if known.declaration != declaration {
             let epochs = known.epochs.after(&known.declaration);
             let epochs = epochs.ok_or_else(|| AdminError::TooOften(name.into()))?;
-            self.cx.adopt(home, &declaration, &epochs);
+            self.cx.adopt(id, &declaration, &epochs);
             // The leader of a site must not go on as that of an ordered table, even until a tick.
-            let fragments = self.cx.catalog.fragments(home);
-            self.leaders.drive(&mut self.cx, &self.replication, now, &fragments);
+            self.leaders.drive(&mut self.cx, &self.replication, now, &[id]);
         }
         Ok(self.cx.effects.take())
     }
@@ -207,32 +202,28 @@ impl<T: Tables> Node<T> {
     /// Removes the generations that were dropped, and passes the news on: not every node is linked
     /// with the one that dropped the table.
     pub(super) fn learn_drop(&mut self, from: Option<Incarnation>, dropped: &Dropped) {
-        let Some(home) = self.cx.catalog.note_drop(dropped) else { return };
+        let Some(id) = self.cx.catalog.note_drop(dropped) else { return };
         for to in self.cx.links.peers().filter(|to| Some(*to) != from) {
             self.cx.effects.send(to, Message::Dropped(alloc::vec![dropped.clone()]));
         }
-        if self.cx.catalog.has(home) {
-            self.remove_table(home);
+        if self.cx.catalog.has(id) {
+            self.remove_table(id);
             self.cx.effects.notify(Notice::Dropped { table: dropped.name.clone() });
         }
     }
 
     fn add_table(&mut self, now: Millis, name: &str, declaration: &Declaration, epochs: &Epochs) {
-        for id in self.cx.add_table(now, name, declaration, epochs).iter().copied() {
-            self.replication.add(id);
-            self.leaders.add(id);
-        }
+        let id = self.cx.add_table(now, name, declaration, epochs);
+        self.replication.add(id);
+        self.leaders.add(id);
     }
 
-    /// Removes a table with all its fragments.
-    fn remove_table(&mut self, home: TableId) {
-        for id in self.cx.catalog.fragments(home).iter().copied() {
-            self.end_work_on(id);
-            self.cx.catalog.remove(id);
-        }
+    fn remove_table(&mut self, id: TableId) {
+        self.end_work_on(id);
+        self.cx.catalog.remove(id);
     }
 
-    /// Ends the syncs and the requests of one fragment.
+    /// Ends the syncs and the requests of a table.
     pub(super) fn end_work_on(&mut self, id: TableId) {
         self.leaders.remove(id, &mut self.cx.effects);
         self.holds.remove(id);
@@ -248,8 +239,8 @@ impl<T: Tables> Node<T> {
         declaration: &Declaration,
         epochs: &Epochs,
     ) {
-        let (base, generation, fragment) = fragment::split_name(name);
-        if let Err(error) = check(declaration, fragment) {
+        let (base, generation) = split_name(name);
+        if let Err(error) = declaration.check() {
             return self.refuse_peer(from, base, error);
         }
         // The peer has not learned yet that the table was dropped.
@@ -257,18 +248,17 @@ impl<T: Tables> Node<T> {
             return;
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
-        let home = self.id_of(base);
-        let is_new = !self.cx.catalog.has(home);
+        let id = self.id_of(base);
+        let is_new = !self.cx.catalog.has(id);
         let gives_way = is_new && self.logged.has(base) && !epochs.is_settled();
-        if gives_way || self.has_strict_in_place_of(home, declaration) {
+        if gives_way || self.has_strict_in_place_of(id, declaration) {
             // The strict table may have been dropped already, further on in the log.
             self.logged.set_aside(from, name, declaration, epochs);
             if is_new {
                 return;
             }
         }
-        let is_full = self.cx.catalog.len() + usize::from(declaration.fragments) > MOST_TABLES;
-        if is_new && is_full || !self.cx.catalog.has_ids_for(base, declaration) {
+        if is_new && self.cx.catalog.len() >= MOST_TABLES {
             return self.refuse_peer(from, base, DeclarationError::NoRoom { most: MOST_TABLES });
         }
         if is_new {
@@ -279,17 +269,16 @@ impl<T: Tables> Node<T> {
         match agree(&mut self.cx, from, base, declaration, epochs) {
             Agreement::Reached => {}
             Agreement::Replace => {
-                self.remove_table(home);
+                self.remove_table(id);
                 self.add_table(now, base, declaration, epochs);
             }
             Agreement::Mismatch => {
                 let found = Mismatch { theirs: declaration.clone(), lasts: epochs.is_settled() };
-                // Report only a declaration that is in use: an unused one is soon replaced by ours.
-                return self.on_mismatch(from, home, &found, fragment == 0 && found.lasts);
+                return self.on_mismatch(from, id, &found);
             }
         }
-        let id = TableId::of(name);
-        if self.cx.catalog.has(id) && !self.shares(from, id) {
+        // The ids differ if the generation was too high to be accepted.
+        if id == TableId::of(name) && !self.shares(from, id) {
             self.cx.catalog.set_mismatch(id, from, None);
             self.holding(now).meet(from, id);
         }
@@ -300,25 +289,17 @@ impl<T: Tables> Node<T> {
         self.cx.effects.notify(Notice::Refused { table: table.into(), peer, error });
     }
 
-    /// Handles a peer whose declaration is incompatible with ours: no fragment is replicated
+    /// Handles a peer whose declaration is incompatible with ours: the table is not replicated
     /// between the two nodes, and no write here waits for the peer.
-    fn on_mismatch(&mut self, from: Incarnation, home: TableId, found: &Mismatch, tell: bool) {
-        for id in self.cx.catalog.fragments(home).iter().copied() {
-            if self.shares(from, id) {
-                self.part_from(from, id);
-            }
-            self.cx.catalog.set_mismatch(id, from, Some(found));
+    fn on_mismatch(&mut self, from: Incarnation, id: TableId, found: &Mismatch) {
+        if self.shares(from, id) {
+            self.part_from(from, id);
         }
-        if tell {
-            let mismatch = self.cx.catalog[home].mismatch(self.cx.links.name(from), &found.theirs);
+        self.cx.catalog.set_mismatch(id, from, Some(found));
+        // Report only a declaration that is in use: an unused one is soon replaced by ours.
+        if found.lasts {
+            let mismatch = self.cx.catalog[id].mismatch(self.cx.links.name(from), &found.theirs);
             self.cx.effects.notify(Notice::Mismatch(mismatch));
         }
     }
-}
-
-/// Checks the declaration of a fragment. Another version may name one that it excludes.
-fn check(declaration: &Declaration, fragment: u16) -> Result<(), DeclarationError> {
-    declaration.check()?;
-    let of = declaration.fragments;
-    if fragment < of { Ok(()) } else { Err(DeclarationError::NoFragment { fragment, of }) }
 }

@@ -17,7 +17,7 @@ impl<T: Tables> Node<T> {
     pub fn unready(&self, now: Millis) -> Vec<Unready> {
         let cx = &self.cx;
         let mut missing = self.obstacles(now);
-        for (id, known) in cx.catalog.iter().filter(|(_, known)| known.fragment == 0) {
+        for (id, known) in cx.catalog.iter() {
             if !known.mismatches.is_empty() {
                 missing.push(Unready::Mismatch(id));
             }
@@ -90,15 +90,10 @@ impl<T: Tables> Node<T> {
         if !self.cx.join.has_joined() {
             return;
         }
-        for home in concerned.iter().copied() {
-            let known = &self.cx.catalog[home];
-            let is_closed = known.fragment == 0 && !known.writable;
-            if is_closed && known.fragments.iter().all(|id| self.may_open(now, *id)) {
-                // Opened in reverse order, so that fragment 0 is writable only when all others are.
-                for table in self.cx.catalog.fragments(home).iter().copied().rev() {
-                    self.cx.catalog.open(table);
-                    self.cx.effects.push(Effect::Writable { table });
-                }
+        for table in concerned.iter().copied() {
+            if !self.cx.catalog[table].writable && self.may_open(now, table) {
+                self.cx.catalog.open(table);
+                self.cx.effects.push(Effect::Writable { table });
             }
         }
     }

@@ -114,7 +114,7 @@ impl<T: Tables> Node<T> {
         if self.cx.members.had_others() && may_return { Sweep::Own } else { Sweep::All }
     }
 
-    /// The id of the first fragment of the table that users call `name`, if there is one.
+    /// The id of the table that users call `name`, if there is one.
     pub fn id_of(&self, name: &str) -> TableId {
         self.cx.catalog.id_of(name)
     }
@@ -134,14 +134,14 @@ impl<T: Tables> Node<T> {
         self.cx.catalog.get(id).map(Declared::declare)
     }
 
-    /// The views of all tables, one for each fragment.
+    /// The views of all tables.
     pub fn table_views(&self) -> Vec<TableView> {
         self.cx.catalog.ids().map(|id| self.view(id)).collect()
     }
 
-    /// The fragments of the table called `name`; none if there is no such table.
-    pub fn views_of(&self, name: &str) -> Vec<TableView> {
-        self.cx.catalog.fragments(self.id_of(name)).iter().map(|id| self.view(*id)).collect()
+    /// The view of one table, if it is declared.
+    pub fn table_view(&self, id: TableId) -> Option<TableView> {
+        self.cx.catalog.has(id).then(|| self.view(id))
     }
 
     /// Returns true if a linked peer shares a table with this node, and has not yet said that its
@@ -158,7 +158,6 @@ impl<T: Tables> Node<T> {
         TableView {
             id,
             name: known.name.clone(),
-            fragment: known.fragment,
             declaration: known.declaration.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(is_missing).collect(),

@@ -102,17 +102,11 @@ impl<T: Tables> Node<T> {
             self.part_from(from, id);
             self.holding(now).hold_anew(from, id);
         } else if self.holding(now).is_rival(from, id) {
-            let mut fragments = self.cx.catalog.fragments(id).to_vec();
-            fragments.retain(|id| self.replication[*id].has_peer(from));
-            fragments.iter().for_each(|id| self.part_from(from, *id));
-            fragments.iter().for_each(|id| self.holding(now).hold_rival(from, *id));
-        } else {
+            self.part_from(from, id);
+            self.holding(now).hold_rival(from, id);
+        } else if !self.replication[id].has_told(from) {
             // The peer asks for no sync, and so may know only an old report.
-            for id in self.cx.catalog.fragments(id).iter().copied() {
-                if self.replication[id].has_peer(from) && !self.replication[id].has_told(from) {
-                    self.replication.tell_standing(&mut self.cx, from, id);
-                }
-            }
+            self.replication.tell_standing(&mut self.cx, from, id);
         }
     }
 

@@ -135,7 +135,8 @@ pub(in crate::http) struct DeclareQuery {
     pub(in crate::http) owner_down: Option<String>,
     pub(in crate::http) merge: Option<String>,
     pub(in crate::http) ttl_ms: Option<u64>,
-    pub(in crate::http) fragments: Option<u16>,
+    /// Removed in 0.4.0. It is parsed only to tell users so.
+    pub(in crate::http) fragments: Option<serde::de::IgnoredAny>,
     pub(in crate::http) consistency: Option<String>,
     pub(in crate::http) max_memory: Option<u64>,
     pub(in crate::http) evict: Option<String>,

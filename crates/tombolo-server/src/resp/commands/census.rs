@@ -5,7 +5,6 @@ use std::time::SystemTime;
 use tombolo::Kind;
 use tombolo::raw::RawTable;
 
-use crate::databases::has_keys;
 use crate::time::{millis, unix_millis};
 
 /// Number of keys in one step of a scan.
@@ -48,7 +47,7 @@ impl Census {
             return sample;
         }
         // Keys are scanned in the order of their hashes, so that the first ones are a fair sample.
-        let keys = if has_keys(table) && table.kind() != Kind::Bag {
+        let keys = if !table.is_typed() && table.kind() != Kind::Bag {
             table.look(|at| at.keys())
         } else {
             table.len()

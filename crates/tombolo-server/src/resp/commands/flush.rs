@@ -5,7 +5,6 @@ use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::{Category, Done, Group, Scope, Spec, WRITE};
 
 use super::row::{Row, boxed, later};
-use crate::databases::has_keys;
 use crate::resp::data::flush;
 use crate::resp::failure;
 use crate::resp::session::Session;
@@ -24,7 +23,8 @@ async fn flushall(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> D
     session.shared.databases_known().await?;
     let others = session.shared.databases().into_iter().filter(|name| name != session.table.name());
     let others = others.filter_map(|name| session.shared.node.raw_table(&name));
-    let mut tables: Vec<_> = others.chain([session.table.clone()]).filter(has_keys).collect();
+    let mut tables: Vec<_> =
+        others.chain([session.table.clone()]).filter(|table| !table.is_typed()).collect();
     // A node without a majority refuses the first table then, and has done nothing.
     tables.sort_by_key(|table| !table.is_strict());
     if tables.iter().any(|table| session.holds_pause(table)) {

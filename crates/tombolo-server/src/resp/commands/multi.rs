@@ -35,7 +35,7 @@ fn watch(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     if session.queue.is_some() {
         return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
     }
-    session.check_has_keys()?;
+    session.check_not_typed()?;
     session.watches.add(&session.table, args.from(1))?;
     session.watches.counted = Some(Arc::clone(&session.shared.registry.watching));
     reply.ok();

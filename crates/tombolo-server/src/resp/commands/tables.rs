@@ -27,7 +27,7 @@ pub(super) const ROWS: &[Row] = &[
         .listed_in(&[Category::Read])),
     later(boxed!(create), Spec::server("tombolo|create", -3, ADMIN, Group::Server,
         "name [KIND set|ordered_set|bag] [POLICY policy] [OWNER_DOWN keep|hide] \
-         [MERGE auto|hold] [TTL milliseconds] [FRAGMENTS count] \
+         [MERGE auto|hold] [TTL milliseconds] \
          [CONSISTENCY eventual|ordered|zonal|strict] [MAX_MEMORY bytes] [EVICT policy] \
          [ENCODING bytes|typed] [INDEX number]",
         "Creates a table on every node.").scope(|_| Scope::Named(2))),
@@ -303,7 +303,7 @@ async fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done 
 }
 
 /// Options of CREATE and ALTER.
-const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS, CONSISTENCY, MAX_MEMORY, \
+const OPTIONS: &str = "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY, MAX_MEMORY, \
                        EVICT, ENCODING or INDEX, each with a value";
 
 /// Parses the options of CREATE and ALTER. The database number is returned separately, because it
@@ -328,7 +328,9 @@ fn parse_changes(args: Args<'_>) -> Result<(DeclarationChanges, Option<u8>), Fai
             b"evict" => set(Field::Evict)?,
             b"encoding" => set(Field::Encoding)?,
             b"ttl" => changes.ttl = Some(parse_ttl(value)?),
-            b"fragments" => changes.fragments = Some(parse_fragments(value)?),
+            b"fragments" => {
+                return Err(Failure::Other(format!("ERR {}", crate::FRAGMENTS_REMOVED)));
+            }
             b"max_memory" => changes.max_memory = Some(parse_size(value)?),
             b"index" => index = Some(parse_index(value)?),
             _ => return Err(wrong()),
@@ -357,13 +359,6 @@ fn parse_size(value: &[u8]) -> Result<u64, Failure> {
     parse_memory(value).ok_or_else(|| Failure::Other(refused()))
 }
 
-/// Parses a number of fragments. The node checks its range later.
-fn parse_fragments(value: &[u8]) -> Result<u16, Failure> {
-    let count = parse_i64(value).and_then(|count| u16::try_from(count).ok());
-    let refused = || format!("ERR FRAGMENTS '{}' is not a number of fragments", quoted(value, 128));
-    count.ok_or_else(|| Failure::Other(refused()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::parse_create;
@@ -375,11 +370,11 @@ mod tests {
         assert_eq!(parsed("tombolo create sessions").0, "sessions");
         let (name, declaration, index) = parsed(
             "tombolo create a.b index 7 policy LAST_VERSION(/V,per=/Id) kind Bag MERGE hold \
-             owner_down HIDE TTL 60000 Fragments 8",
+             owner_down HIDE TTL 60000",
         );
         assert_eq!((name.as_str(), index), ("a.b", Some(7)));
         let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=hold \
-             ttl=60000ms fragments=8";
+             ttl=60000ms";
         assert_eq!(declaration.to_string(), text);
     }
 
@@ -396,11 +391,10 @@ mod tests {
             ("tombolo create a policy last_writer_wins owner_down hide", "declare policy=newest"),
             ("tombolo create a policy last_modified(per=/id)", "only kind=bag has"),
             ("tombolo create a kind", "syntax error at 'kind'"),
-            ("tombolo create a foo bar", "KIND, POLICY, OWNER_DOWN, MERGE, TTL, FRAGMENTS"),
+            ("tombolo create a foo bar", "KIND, POLICY, OWNER_DOWN, MERGE, TTL, CONSISTENCY"),
             ("tombolo create a index 16", "INDEX is a number from 1 to 15"),
             ("tombolo create a index 0", "INDEX is a number from 1 to 15"),
-            ("tombolo create a fragments 0", "a table has 1 to 64 fragments, not 0"),
-            ("tombolo create a fragments many", "FRAGMENTS 'many' is not a number"),
+            ("tombolo create a fragments 4", "fragments were removed in 0.4.0"),
             ("tombolo create a consistency quorum", "eventual, ordered, zonal or strict"),
             ("tombolo create a kind bag consistency ordered", "declare consistency=eventual"),
             ("tombolo create a max_memory 0", "a max_memory of 0 leaves no room"),

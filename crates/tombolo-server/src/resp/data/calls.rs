@@ -93,7 +93,7 @@ pub(crate) async fn ask_leader(
 ) -> Result<Arc<[u8]>, WriteError> {
     let argument = call.bytes();
     let long = pace == Pace::Long;
-    let call = raw::Call { key: b"", procedure: PROCEDURE, argument, long, unless_changed };
+    let call = raw::Call { procedure: PROCEDURE, argument, long, unless_changed };
     call_leader(session, table, call).await
 }
 

@@ -54,21 +54,19 @@ pub(crate) fn execute_here(
     };
     let executed = match order {
         None => table.look(run),
-        Some(order) => {
-            match table.try_transaction(b"", order, |at| run(at).map_err(Stop::Failed)) {
-                Ok((None, executed)) => Ok(executed),
-                Ok((Some(receipt), executed)) => {
-                    writes.wrote_to_selected(table, receipt);
-                    Ok(executed)
-                }
-                Err(Stop::Refused(WriteError::NotLeader)) => {
-                    reply.truncate(start);
-                    return Ok(None);
-                }
-                Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
-                Err(Stop::Failed(failure)) => Err(failure),
+        Some(order) => match table.try_transaction(order, |at| run(at).map_err(Stop::Failed)) {
+            Ok((None, executed)) => Ok(executed),
+            Ok((Some(receipt), executed)) => {
+                writes.wrote_to_selected(table, receipt);
+                Ok(executed)
             }
-        }
+            Err(Stop::Refused(WriteError::NotLeader)) => {
+                reply.truncate(start);
+                return Ok(None);
+            }
+            Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
+            Err(Stop::Failed(failure)) => Err(failure),
+        },
     };
     if !executed.as_ref().is_err_and(|it| it.asks_for_long_run() || matches!(it, Failure::Behind)) {
         take_notes(session, &mut notes);

@@ -54,7 +54,7 @@ async fn attempt(
 ) -> Result<Executed, Failure> {
     let spec = session.spec();
     if spec.has(READ | WRITE) {
-        session.check_has_keys()?;
+        session.check_not_typed()?;
     }
     session.hold(args.size())?;
     let stored = Stored::named_by(&session.shared, spec, args);

@@ -18,7 +18,6 @@ use tombolo_redis::{Announces, Call, Ended, Header};
 
 use super::calls::{Pace, catch_up, read, read_answer, write_to};
 use super::place::Place;
-use crate::databases::has_keys;
 use crate::resp::session::Session;
 
 /// Number of times that a MOVE begins again because another client has changed the key.
@@ -67,8 +66,8 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     }
     session.authorize_database(transfer.database)?;
     let there = session.shared.open_database(transfer.database).await?;
-    if !has_keys(&there) || there.kind() == Kind::Bag {
-        let text = "WRONGTYPE the other database is kind=bag, is typed or has fragments";
+    if there.is_typed() || there.kind() == Kind::Bag {
+        let text = "WRONGTYPE the other database is kind=bag or is typed";
         return Err(Failure::other(text));
     }
     let held = if transfer.moves { hold(session, from).await? } else { None };

@@ -84,7 +84,7 @@ fn takes_transactions(session: &Session) -> bool {
         && session.tracking.is_none()
         && session.table.is_writable()
         && !session.table.is_paused()
-        && session.check_has_keys().is_ok()
+        && session.check_not_typed().is_ok()
 }
 
 impl Pipeline {

@@ -61,7 +61,7 @@ fn add(session: &mut Session, spec: &'static Spec, args: Args<'_>) -> Done {
         return Err(Failure::NotInside(spec.name));
     }
     if is_on_data || is_transfer {
-        session.check_has_keys()?;
+        session.check_not_typed()?;
     }
     let writes = is_on_data && may_write(session, spec, args);
     let is_long = begins_long(session, spec, args);

@@ -129,7 +129,7 @@ fn on_data(
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
     if spec.has(READ | WRITE) {
-        session.check_has_keys()?;
+        session.check_not_typed()?;
     }
     // An invalid timeout is an error even if there is an element.
     spec.wait(args)?;

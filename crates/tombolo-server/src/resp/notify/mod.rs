@@ -31,7 +31,7 @@ use self::notices::Name;
 use super::clients::registry::Registry;
 use super::failure;
 use super::own_tables::own_table;
-use crate::databases::{SETTINGS, has_keys, table_names};
+use crate::databases::{SETTINGS, table_names};
 use crate::lock::lock;
 
 pub(crate) use caches::{Caches, KEYS, Readers};
@@ -225,7 +225,9 @@ impl Notifier {
         }
         for (number, name) in (0_u8..).zip(table_names(&self.node)) {
             // A database that nobody has selected yet has no table.
-            let Some(table) = self.node.raw_table(&name).filter(has_keys) else { continue };
+            let Some(table) = self.node.raw_table(&name).filter(|table| !table.is_typed()) else {
+                continue;
+            };
             let followed = match were_on {
                 // A table that appears later is followed from its first record on.
                 true => self.follow_by(&table, |table| table.watch(Filter::All)),

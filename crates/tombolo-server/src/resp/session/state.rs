@@ -20,7 +20,7 @@ use super::tracking::Tracking;
 use super::wanted::Wanted;
 use super::watches::Watches;
 use super::writes::Writes;
-use crate::databases::{Selected, has_keys};
+use crate::databases::Selected;
 use crate::level15::may_lead_at_level_15;
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
@@ -50,8 +50,6 @@ pub(crate) struct Session {
     pub(crate) table: RawTable,
     /// Database number by which the table was selected. `None` if it was selected by name.
     pub(crate) number: Option<u8>,
-    /// Cached result of [`has_keys`] for the table, which cannot change.
-    has_keys: bool,
     /// The number of the table in [`Manners`].
     table_number: u64,
     /// The second in which each [`Use`] of the table was last reported, or 0.
@@ -108,7 +106,6 @@ impl Session {
             account: client.open_account(&shared.node),
             shared,
             client,
-            has_keys: has_keys(&table),
             table_number: Manners::number_of(table.name()),
             reported: [0; 2],
             ticket: None,
@@ -322,7 +319,6 @@ impl Session {
         details.number = number;
         details.is_strict = table.is_strict();
         drop(details);
-        self.has_keys = has_keys(&table);
         self.table_number = Manners::number_of(table.name());
         self.reported = [0; 2];
         self.writes.selects_another();
@@ -362,14 +358,6 @@ impl Session {
         // A table that waits for its first sync would show too few records. Redis reports the same
         // error while it loads its data file, so clients know how to handle it.
         if self.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
-    }
-
-    /// Refuses a selected table that the commands on data cannot work on.
-    #[inline]
-    pub(crate) fn check_has_keys(&self) -> Done {
-        let text = "WRONGTYPE the table has fragments, which only Rust programs and HTTP can \
-                    use; SELECT another table";
-        if self.has_keys { Ok(()) } else { self.check_not_typed().and(Err(Failure::other(text))) }
     }
 
     /// Refuses a selected table of Rust values, whose bytes mean nothing to Redis clients.

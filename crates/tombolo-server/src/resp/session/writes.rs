@@ -34,8 +34,8 @@ pub(crate) struct Writes {
     is_untold: bool,
 }
 
-/// The latest write to one table or fragment. Acknowledgements are cumulative, so it stands for the
-/// earlier ones.
+/// The latest write to one table. Acknowledgements are cumulative, so it stands for the earlier
+/// ones.
 struct Latest {
     table: RawTable,
     receipt: Receipt,
@@ -102,11 +102,10 @@ impl Writes {
 
     /// Returns the index in `latest` for a write, and adds an entry if there is none.
     fn slot(&mut self, table: &RawTable, receipt: Receipt, is_settled: bool) -> usize {
-        let known = self.latest.iter().position(|known| {
-            known.table.name() == table.name()
-                && known.receipt.fragment() == receipt.fragment()
-                && known.is_settled == is_settled
-        });
+        let known = self
+            .latest
+            .iter()
+            .position(|known| known.table.name() == table.name() && known.is_settled == is_settled);
         let Some(slot) = known else {
             self.latest.push(Latest {
                 table: table.clone(),

@@ -1,9 +1,8 @@
 //! The declaration of a table, and what follows from it.
 
 use super::judging::Judging;
-use crate::callback::policy::Judge;
+use crate::callback::policy::{Judge, has_function};
 use crate::callback::resolve::Functions;
-use crate::shared::fragment::rules;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
 use tombolo_core::{Declaration, Epochs};
@@ -96,4 +95,9 @@ fn connect(
     records.set_view(Arc::clone(&judge) as _);
     records.set_notes_use(declaration.evict.goes_by_use());
     judge
+}
+
+/// Returns the rules that transactions follow in a table with this declaration.
+pub(in crate::shared) fn rules(declaration: &Declaration) -> Rules {
+    Rules { has_function: has_function(&declaration.policy), ..Rules::of(declaration) }
 }

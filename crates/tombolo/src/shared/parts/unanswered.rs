@@ -61,7 +61,7 @@ mod tests {
     fn carried(seq: u64, until: Instant) -> Carried {
         let origin = Incarnation(1);
         let id = RequestId { origin, number: seq };
-        let receipt = Receipt { origin, fragment: 0, seq };
+        let receipt = Receipt { origin, seq };
         Carried { asker: origin, id, attempt: 1, receipt, told: None, lost: false, until }
     }
 

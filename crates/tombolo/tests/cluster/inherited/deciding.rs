@@ -70,11 +70,6 @@ async fn the_keys_of_an_ordered_table_are_read_by_its_typed_resolver() {
     the_highest_stays(declaration).await;
 }
 
-#[apply(simulated)]
-async fn every_fragment_of_a_table_has_the_resolver() {
-    the_highest_stays(Declaration { fragments: 4, ..declared("resolve(highest)") }).await;
-}
-
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 struct User {
     name: String,

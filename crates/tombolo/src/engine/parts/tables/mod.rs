@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 use tombolo_core::{SyncReport, TableId};
 use tombolo_status::SyncStatus;
 
-/// Every table of the node, one for each fragment, and the work that waits for them.
+/// Every table of the node, and the work that waits for them.
 pub(crate) struct Tables {
     pub(crate) functions: Arc<Functions>,
     registry: Arc<Registry>,
@@ -63,12 +63,12 @@ impl Tables {
         self.registry.by_id.pin().get(&id).map(Arc::clone)
     }
 
-    /// Returns the first fragment of a table.
+    /// Returns the table with this name.
     pub(crate) fn named(&self, name: &str) -> Option<Arc<SharedTable>> {
         self.registry.by_name.pin().get(name).map(Arc::clone)
     }
 
-    /// Returns the first fragments of all tables that have a name.
+    /// Returns all tables that have a name.
     pub(crate) fn all_named(&self) -> Vec<Arc<SharedTable>> {
         self.registry.by_name.pin().values().map(Arc::clone).collect()
     }

@@ -10,12 +10,11 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{Incarnation, Kind, Limits, MemoryUse, NewTable, Table, TableId, Tables};
 use tombolo_store::{ConcurrentStore, Order, Records};
 
-/// The index of the tables, one entry for each fragment. Only [`Host`] adds and removes them.
+/// The index of the tables. Only [`Host`] adds and removes them.
 /// Readers take no lock.
 #[derive(Default)]
 pub(crate) struct Registry {
     pub(super) by_id: HashMap<TableId, Arc<SharedTable>>,
-    /// The first fragment of each table.
     pub(super) by_name: HashMap<String, Arc<SharedTable>>,
     /// The names that belong to strict tables. Other tables of these names are shadowed.
     taken: Mutex<BTreeSet<String>>,
@@ -57,9 +56,7 @@ impl Host {
 
     /// Lets a table be found by its name.
     fn name(&self, table: &Arc<SharedTable>) {
-        if table.fragment() == 0 {
-            self.registry.by_name.pin().insert(table.name().to_owned(), Arc::clone(table));
-        }
+        self.registry.by_name.pin().insert(table.name().to_owned(), Arc::clone(table));
         if table.is_strict() {
             self.registry.has_strict.cancel();
             self.registry.made_strict.notify_one();

@@ -1,0 +1,170 @@
+//! A node makes, alters and opens tables, by its own declarations and those of a peer.
+
+use crate::memory::{Memory, NOW, linked, me, peer};
+use tombolo_core::{
+    Declaration, DeclarationError, DeclareError, Dropped, Effect, Epochs, Event, JoinState, Kind,
+    Merge, Message, Node, Notice, Policy, Settings, TableId,
+};
+
+fn hears(node: &mut Node<Memory>, declaration: &Declaration, epochs: &Epochs) -> Vec<Effect> {
+    let name = "t".to_owned();
+    let declaration = declaration.clone();
+    let epochs = epochs.clone();
+    let message = Message::Declare { name, declaration, epochs };
+    node.handle(NOW, Event::Received { from: peer().incarnation(), message })
+}
+
+fn sorted() -> Declaration {
+    Declaration { kind: Kind::OrderedSet, ..Declaration::default() }
+}
+
+/// The tables that the peer is told of.
+fn told(effects: &[Effect]) -> Vec<String> {
+    let names = effects.iter().filter_map(|effect| match effect {
+        Effect::Send { message: Message::Declare { name, .. }, .. } => Some(name.clone()),
+        _ => None,
+    });
+    names.collect()
+}
+
+fn attached(effects: &[Effect]) -> Vec<TableId> {
+    let attached = effects.iter().filter_map(|effect| match effect {
+        Effect::Attach { table, .. } => Some(*table),
+        _ => None,
+    });
+    attached.collect()
+}
+
+fn notices(effects: &[Effect]) -> Vec<&Notice> {
+    let notices = effects.iter().filter_map(|effect| match effect {
+        Effect::Notice(notice) => Some(notice),
+        _ => None,
+    });
+    notices.collect()
+}
+
+#[test]
+fn a_node_creates_the_table_that_a_peer_declares() {
+    let mut node = linked();
+    let effects = hears(&mut node, &sorted(), &Epochs::default());
+    assert_eq!(node.tables().made, ["t"]);
+    assert_eq!(told(&effects), ["t"]);
+    assert!(matches!(notices(&effects)[..], [Notice::Adopted { table, .. }] if table == "t"));
+    assert_eq!(attached(&effects), [TableId::of("t")]);
+    let view = node.table_view(TableId::of("t")).unwrap();
+    assert_eq!((view.declaration, view.missing.len()), (sorted(), 1));
+}
+
+#[test]
+fn the_alteration_of_a_peer_is_adopted() {
+    let mut node = linked();
+    hears(&mut node, &sorted(), &Epochs::default());
+    let altered = Declaration { policy: Policy::Newest, ..sorted() };
+    let epochs = Epochs::default().after(&sorted()).unwrap();
+    let effects = hears(&mut node, &altered, &epochs);
+    let adopted = effects.iter().filter(|effect| matches!(effect, Effect::Adopt { .. }));
+    assert_eq!(adopted.count(), 1);
+    assert!(node.table_views().iter().all(|view| view.declaration == altered && view.epoch == 1));
+    assert!(matches!(
+        notices(&effects)[..],
+        [Notice::Altered { table, .. }] if *table == TableId::of("t")
+    ));
+    let effects = node.alter(NOW, "t", Declaration { merge: Merge::Hold, ..altered }).unwrap();
+    assert_eq!(told(&effects), ["t"]);
+}
+
+#[test]
+fn another_kind_is_a_mismatch() {
+    let mut node = linked();
+    let in_use = Epochs::from_past(Vec::new(), true).unwrap();
+    hears(&mut node, &sorted(), &in_use);
+    let other = Declaration::default();
+    let effects = hears(&mut node, &other, &in_use);
+    let [Notice::Mismatch(mismatch)] = notices(&effects)[..] else { panic!("{effects:?}") };
+    assert_eq!((&mismatch.ours, &mismatch.theirs), (&sorted(), &other));
+    assert_eq!(attached(&effects), []);
+    assert!(node.table_views().iter().all(|view| {
+        view.mismatches == [(peer().incarnation(), other.clone())] && view.missing.is_empty()
+    }));
+    assert!(matches!(node.create(NOW, "t", other), Err(DeclareError::Mismatch(_))));
+}
+
+/// Two nodes declare a table at one moment, and cannot both have their way.
+#[test]
+fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
+    let mut node = linked();
+    node.create(NOW, "t", sorted()).unwrap();
+    let other = Declaration::default();
+    let in_use = Epochs::from_past(Vec::new(), true).unwrap();
+    let effects = hears(&mut node, &other, &in_use);
+    assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
+    assert_eq!((told(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
+    let views = node.table_views();
+    assert!(views.len() == 1 && views.iter().all(|view| view.declaration == other));
+    assert!(matches!(node.create(NOW, "t", sorted()), Err(DeclareError::Mismatch(_))));
+}
+
+#[test]
+fn an_invalid_declaration_is_refused() {
+    let mut node = linked();
+    let invalid = Declaration { max_memory: Some(0), ..sorted() };
+    let effects = hears(&mut node, &invalid, &Epochs::default());
+    let error = DeclarationError::NoMemory;
+    assert_eq!(node.create(NOW, "t", invalid).unwrap_err(), DeclareError::Invalid(error.clone()));
+    assert_eq!(
+        notices(&effects),
+        [&Notice::Refused { table: "t".into(), peer: "peer".into(), error }]
+    );
+    assert!(node.tables().made.is_empty());
+}
+
+#[test]
+fn a_new_peer_hears_of_dropped_tables_first() {
+    let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
+    node.create(NOW, "t", Declaration::default()).unwrap();
+    node.drop_table("t").unwrap();
+    node.create(NOW, "t", Declaration::default()).unwrap();
+    let effects =
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+    let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
+    let place = |wanted: &dyn Fn(&Message) -> bool| {
+        let sent =
+            |effect: &Effect| matches!(effect, Effect::Send { message, .. } if wanted(message));
+        effects.iter().position(sent).expect("it is sent")
+    };
+    let declared = place(&|message| matches!(message, Message::Declare { .. }));
+    assert!(place(&|message| *message == dropped) < declared);
+}
+
+#[test]
+fn a_peer_cannot_declare_tables_without_end() {
+    let mut node = linked();
+    let mut refused = 0;
+    for number in 0..32_768 + 8 {
+        let name = format!("t{number}");
+        let declaration = Declaration::default();
+        let message = Message::Declare { name, declaration, epochs: Epochs::default() };
+        let effects = node.handle(NOW, Event::Received { from: peer().incarnation(), message });
+        let is_refusal = |notice: &&&Notice| matches!(notice, Notice::Refused { .. });
+        refused += notices(&effects).iter().filter(is_refusal).count();
+    }
+    assert_eq!((node.tables().made.len(), refused), (32_768, 8));
+}
+
+/// A table that opened before would not wait for that peer at its first write.
+#[test]
+fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
+    let opens = |in_use| {
+        let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
+        node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
+        node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
+        let message = Message::Join(JoinState::Joined);
+        node.handle(NOW, Event::Received { from: peer().incarnation(), message });
+        let used = Epochs::from_past(Vec::new(), true).unwrap();
+        node.restore(NOW, "t", sorted(), used, &[]).unwrap();
+        let epochs = Epochs::from_past(Vec::new(), in_use).unwrap();
+        hears(&mut node, &Declaration::default(), &epochs);
+        node.table_views().iter().all(|view| view.writable)
+    };
+    assert!(opens(true) && !opens(false));
+}
