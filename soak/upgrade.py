@@ -18,7 +18,7 @@ import threading
 
 from checker import examples, verdict
 from checker.cluster import RESET, SILENT, Cluster, spawn
-from checker.history import OK, Client, ErrorReply, History
+from checker.history import OK, Client, History
 from checker.nemesis import Nemesis
 from checker.workloads import WORKLOADS, Appends, Ids, Queue, Transfers, Types
 from histories import agree
@@ -42,16 +42,6 @@ class User(Client):
 
     def __init__(self, history, cluster, node, table):
         super().__init__(history, node, cluster.ports[node], [["AUTH", "ada", "secret"], ["SELECT", table]])
-        self.cluster = cluster
-
-    def reply(self):
-        try:
-            return super().reply()
-        except ErrorReply as error:
-            # A node of 0.2.0 that is being filled may have a user's password before its rights.
-            if self.cluster.is_old(self.node) and "no permissions to run the 'select'" in str(error):
-                raise ErrorReply(f"LOADING is meant by {error}") from None
-            raise
 
 
 class Load:
@@ -130,10 +120,7 @@ class Mixed(Cluster):
 
     def __init__(self, binary, folder, count):
         super().__init__(binary, folder, BASE, count, "strict")
-        self.old, self.binaries = binary, [binary] * count
-
-    def is_old(self, node):
-        return self.binaries[node] == self.old
+        self.binaries = [binary] * count
 
     def environment(self, node):
         return os.environ

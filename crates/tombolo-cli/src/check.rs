@@ -86,22 +86,15 @@ pub fn run(args: &ServeArgs) -> Exit {
 struct Report {
     name: String,
     cluster: String,
-    version: String,
     verdict: Verdict,
     strict: Option<StrictStatus>,
-    /// `None` from a release that knows no risks.
-    risks: Option<Vec<Risk>>,
+    risks: Vec<Risk>,
 }
 
 /// Prints the risks that a node names. Returns true if it sees the whole cluster, and no risk.
 fn check_cluster(api: &Api) -> Result<bool, ApiError> {
     let report: Report = api.get("status")?;
-    let Report { name, cluster, version, verdict, strict, risks } = report;
-    let risks = risks.ok_or_else(|| {
-        ApiError::NoNode(format!(
-            "{name} runs Tombolo {version}, which names no risks. Ask a node of this release"
-        ))
-    })?;
+    let Report { name, cluster, verdict, strict, risks } = report;
     let blind_spot = match verdict {
         Verdict::Joining => Some("has not joined its cluster: check again when it has"),
         Verdict::Down | Verdict::Split => {

@@ -82,9 +82,6 @@ fn download(
     let mut options = vec!["REPLCONF", "capa", "eof", "rdb-only", "1"];
     options.extend(server.into_iter().flat_map(|name| ["rdb-for", name]));
     if let Some(error) = client.call(&options)?.error() {
-        if error.ends_with("option: rdb-for") {
-            bail!("--for needs a node of 0.3.0 or later: name one with --resp, or omit --for");
-        }
         bail!("the node refuses the export: {error}");
     }
     client.send(&["SYNC"])?;

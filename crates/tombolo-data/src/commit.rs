@@ -106,7 +106,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         // The time is that of the next stamp, because a lifetime hides members by their stamps.
         let stamp = self.next_stamp(self.now);
         let writer = self.origin();
-        let Keyspace { rules, unique, has_level_16, ref mut transactions, .. } = *self.keyspace;
+        let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
         *transactions += 1;
         let seed = self.table.me().0 ^ transactions.rotate_left(32);
         let few = self.table.limits().step;
@@ -122,8 +122,6 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             leads_all: rules.is_strict
                 || !self.table.lacks_members() && !self.table.has_far_peers(),
             has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
-            has_level_16,
-            needs_level_16: false,
             has_sets: false,
             lease: None,
             unique,
@@ -166,9 +164,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         markers::narrow(&mut writes, self.table, self.records, start.now);
         if writes.collections().next().is_some() {
             lifetimes::repeat(&mut writes, self.table, self.records, self.now);
-            if !self.keyspace.is_level_15 {
-                lifetimes::date(&mut writes, self.table, self.records, start);
-            }
+            lifetimes::date(&mut writes, self.table, self.records, start);
         }
         let written = self.write_draft(&writes, start.now, request);
         // Entries can return to a stream only behind a sync that has broken off.
@@ -183,7 +179,6 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     /// Keeps later transactions from using the numbers that `draft` gave to sums and places.
     pub fn reserve(&mut self, draft: &Draft) {
         self.keyspace.unique = self.keyspace.unique.max(draft.start.unique);
-        self.keyspace.needs_level_16 |= draft.start.needs_level_16;
     }
 
     fn write_draft(
@@ -392,11 +387,6 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
 
     /// Writes the outcome of a conflict, if the key still holds the same siblings (rule 8).
     pub fn resolve(&mut self, resolvable: &Resolvable, resolved: Resolved<'_>) -> Option<u64> {
-        // Release 0.2 orders siblings by rank. It might keep another one, and delete this one.
-        let is_disputed = !resolvable.siblings.is_sorted_by_key(|it| it.as_ref().rank());
-        if is_disputed && !self.keyspace.has_level_16 {
-            return None;
-        }
         let value = match resolved {
             Resolved::Value { value, .. } | Resolved::Amend { value, .. } => Some(value),
             Resolved::Delete | Resolved::Keep(_) => None,

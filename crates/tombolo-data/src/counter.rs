@@ -2,7 +2,7 @@
 //!
 //! In a table without collections an increment writes the new total, and the later total wins.
 
-use crate::encoding::{Bytes, CollectionType, Decimal, PartKey, Total, as_integer};
+use crate::encoding::{Bytes, CollectionType, PartKey, Total, as_integer};
 use crate::error::TransactionError;
 use crate::long_double::LongDouble;
 use crate::meter::LOOKUP;
@@ -71,7 +71,7 @@ impl Transaction<'_> {
     /// Those of a write.
     pub fn add_up_to(&mut self, key: &[u8], sum: &str) -> Done<Vec<u8>> {
         let before = self.get(key)?;
-        let by = self.step_between(before.as_deref(), sum);
+        let by = Total::step_between(before.as_deref(), sum);
         let Increased { digits, expires, .. } =
             self.increase(key, by.unwrap_or_default(), |_| Ok(()))?;
         if let Some(digits) = digits.filter(|it| by.is_some() && self.is_near_enough(it, sum)) {
@@ -81,29 +81,10 @@ impl Transaction<'_> {
         Ok(sum.into())
     }
 
-    /// Returns the increment that leads from the digits `before` to `after`. `None` if they are
-    /// too far apart.
-    pub(crate) fn step_between(&mut self, before: Option<&[u8]>, after: &str) -> Option<Total> {
-        let both = [before.unwrap_or(b"0"), after.as_bytes()];
-        // Readers limit an integer to 64 bits.
-        let exact = both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.whole).is_ok()));
-        self.exact_step(exact).or_else(|| {
-            let [before, after] = both.map(|it| str::from_utf8(it).ok()?.parse::<f64>().ok());
-            Some(after? - before?).filter(|by| by.is_finite()).map(Total::from)
-        })
-    }
-
-    /// Returns the exact increment from one number to another, if every node can read it.
-    pub(crate) fn exact_step(&mut self, [before, after]: [Option<Decimal>; 2]) -> Option<Total> {
-        let exact = after.filter(|_| self.start.has_level_16)? - before?;
-        self.start.needs_level_16 |= exact.fraction > 0 && self.takes_collections();
-        Some(Total { exact, part: 0.0 })
-    }
-
     /// Returns true if an increment may stand although it has missed its result in the last place.
     /// Setting the number instead could lose the increments of another island that does the same.
     pub(crate) fn may_be_inexact(&self) -> bool {
-        !self.start.has_level_16 || !self.start.leads_all
+        !self.start.leads_all
     }
 
     /// Returns true if an increment may stand that has led to `digits`, and was to lead to `sum`.

@@ -79,7 +79,4 @@ pub enum TransactionError {
     /// The user has 10,000 live leases in the table.
     #[error("this user has 10000 leases in this table; revoke some, or write more with each")]
     TooManyLeases,
-    /// Nodes of the last release could not read the write.
-    #[error("this needs all nodes on this release; run `tombolo upgrade finish` first")]
-    NeedsUpgrade,
 }

@@ -75,7 +75,7 @@ impl HashMut<'_, '_> {
         let before = self.0.get(field)?.map(|it| (it.value().to_vec(), it.expires));
         let (before, expires) = before.unzip();
         let sum = float_plus(before.as_deref(), by.into())?;
-        if let Some(by) = self.0.transaction.step_between(before.as_deref(), &sum) {
+        if let Some(by) = Total::step_between(before.as_deref(), &sum) {
             let ((), digits) = self.0.add(field, by, |_| Ok(()))?;
             if self.0.transaction.is_near_enough(&digits, &sum) {
                 return Ok(digits.to_vec());

@@ -12,9 +12,6 @@ use tombolo_core::{Millis, TableId};
 /// table's lock, and none of it is replicated.
 pub struct Keyspace {
     pub(crate) rules: Rules,
-    pub(crate) is_level_15: bool,
-    pub(crate) has_level_16: bool,
-    pub(crate) needs_level_16: bool,
     pub(crate) announces_upkeep: bool,
     /// The last number that this process has used for a sum or a place.
     pub(crate) unique: u64,
@@ -34,19 +31,6 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// Sets the level of the protocol that the table's writes must keep to. A new keyspace has the
-    /// highest. A cluster that `is_new` has no older node, so it may take a higher level.
-    #[inline]
-    pub fn set_level(&mut self, level: u16, is_new: bool) {
-        self.is_level_15 = level == 15;
-        self.has_level_16 = level > 15 || is_new;
-    }
-
-    /// Returns true if this node has stored something that level 15 cannot read.
-    pub fn needs_level_16(&self) -> bool {
-        self.needs_level_16
-    }
-
     /// Makes this node [announce](crate::Announcement) each eviction as such, and the removal of
     /// what readers do not see as nothing. Or stops that.
     pub fn announce_upkeep(&mut self, announces: bool) {
@@ -57,9 +41,6 @@ impl Keyspace {
     pub fn new(rules: Rules) -> Keyspace {
         Keyspace {
             rules,
-            is_level_15: false,
-            has_level_16: true,
-            needs_level_16: false,
             announces_upkeep: false,
             unique: 0,
             time: Millis(0),

@@ -157,8 +157,7 @@ impl<S: Store> Writer<'_, '_, S> {
         // Two leaders would answer each other's seals with new ones for ever.
         let leads = self.leads() && self.table.is_first_site();
         let mut transaction = self.begin_upkeep();
-        let knowledge =
-            Knowledge::of(self.table, &self.keyspace.cleaner.attendance, self.keyspace.is_level_15);
+        let knowledge = Knowledge::of(self.table, &self.keyspace.cleaner.attendance);
         let has_more = self.keyspace.folder.step(&mut transaction, &knowledge, leads);
         let needs_leader = !self.leads() && transaction.written() > 0;
         if leads && has_more.is_ok() {
@@ -199,8 +198,8 @@ impl<S: Store> Writer<'_, '_, S> {
     /// waits for an absent member. Returns true if it has written.
     fn clean(&mut self, short: Option<Limits>, is_spared: &dyn Fn(&[u8]) -> bool) -> bool {
         let mut transaction = self.begin_upkeep();
-        let Keyspace { cleaner, is_level_15, .. } = self.keyspace;
-        let mut knowledge = Knowledge::of(self.table, &cleaner.attendance, *is_level_15);
+        let Keyspace { cleaner, .. } = self.keyspace;
+        let mut knowledge = Knowledge::of(self.table, &cleaner.attendance);
         knowledge.limits = short.unwrap_or(knowledge.limits);
         knowledge.is_short = short.is_some();
         let Ok(losers) = cleaner.step(&mut transaction, &knowledge, is_spared) else {

@@ -20,13 +20,9 @@ impl Transaction<'_> {
     ///
     /// # Errors
     ///
-    /// [`TransactionError::NoLeases`], [`TransactionError::NeedsUpgrade`],
-    /// [`TransactionError::TooManyLeases`], and those of a write.
+    /// [`TransactionError::NoLeases`], [`TransactionError::TooManyLeases`], and those of a write.
     pub fn grant_lease(&mut self, user: u64, span: Duration) -> Done<LeaseId> {
         let owners = self.records.owners().ok_or(TransactionError::NoLeases)?;
-        if !self.start.has_level_16 {
-            return Err(TransactionError::NeedsUpgrade);
-        }
         if owners.len() + self.written() >= MOST {
             let written = self.writes.iter().flat_map(|writes| writes.iter());
             let owners = owners.iter().filter_map(|owner| LeaseId::of_owner(*owner));
@@ -38,7 +34,6 @@ impl Transaction<'_> {
                 return Err(TransactionError::TooManyLeases);
             }
         }
-        self.start.needs_level_16 = true;
         let mut id = LeaseId::new(self.random());
         while self.lease(id).is_some() {
             id = LeaseId::new(self.random());

@@ -10,7 +10,6 @@
 
 use crate::encoding::{Lifetime, PartKey, Sum};
 use crate::error::TransactionError;
-use crate::level15;
 use crate::records::Collection;
 use crate::transaction::Transaction;
 use crate::upkeep::Knowledge;
@@ -158,9 +157,6 @@ impl Visit<'_, '_, '_> {
         if deadline.is_some_and(|at| now < at.plus(knowledge.limits.max_drift)) {
             return Ok(Next::WhenFound);
         }
-        if deadline.is_some() && knowledge.is_level_15 {
-            return level15::confirm_end(self.transaction, found).map(|()| Next::AtOnce);
-        }
         let record = PartKey::lifetime(found.key());
         let is_leaving = lifetime.is_some() && found.of().is_none() || deadline.is_some();
         let may_fit = self.waiting.too_large.take_if(|key| **key == *found.key()).is_none();
@@ -215,10 +211,8 @@ impl Visit<'_, '_, '_> {
         let Visit { found, knowledge, .. } = *self;
         let now = self.transaction.start.now;
         let lifetime = found.lifetime().unwrap_or_default();
-        let is_end_awaited = lifetime.has_ended()
-            && !knowledge.is_stable(&PartKey::lifetime(found.key()).to_bytes());
         // Members that a new collection under the same key has replaced wait for nothing.
-        let has_expired = lifetime.deadline <= now || lifetime.has_ended();
+        let has_expired = lifetime.deadline <= now;
         let is_known = has_expired && self.is_known();
         let mut is_clear = true;
         for remain in found.remains_from(rank).take(knowledge.limits.step) {
@@ -233,21 +227,17 @@ impl Visit<'_, '_, '_> {
                     !self.has_served(&name, fits)
                         && self.waits(is_written_elsewhere(part, knowledge), fits)
                 }
-                // No delete reaches a field whose own expiry has passed. The core removes it.
-                None if knowledge.is_level_15 => true,
                 // A hidden sum shows again if its writer has extended it, and then needs its reset.
                 _ if knowledge.reset(&name).is_some() && !self.has_served(&name, fits) => {
                     self.waits(is_known || is_written_elsewhere(part, knowledge), fits)
                 }
                 Some(false) => {
-                    let is_stable = knowledge.is_stable(&name);
-                    has_expired && (!is_stable || is_end_awaited) && self.waits(is_known, fits)
+                    has_expired && !knowledge.is_stable(&name) && self.waits(is_known, fits)
                 }
                 None => false,
             };
             if !stays {
-                let is_deleted = is_reset || knowledge.is_level_15;
-                self.transaction.free_part(part, (!is_deleted).then(|| lifetime.cutoff(now)))?;
+                self.transaction.free_part(part, (!is_reset).then(|| lifetime.cutoff(now)))?;
             }
         }
         Ok(is_clear)

@@ -32,7 +32,6 @@ mod keyspace;
 mod leader;
 mod leases;
 mod leftovers;
-mod level15;
 mod lifetimes;
 mod list;
 mod logged;

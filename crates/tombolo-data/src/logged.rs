@@ -236,12 +236,12 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
     pub fn clean_in(&mut self, round: &mut NewEntry<'_>) -> bool {
         let cleaner = &mut self.keyspace.cleaner;
         cleaner.begin_round(self.table, self.records, round.transaction.start.now, true);
-        let knowledge = Knowledge::of(self.table, &cleaner.attendance, self.keyspace.is_level_15);
+        let knowledge = Knowledge::of(self.table, &cleaner.attendance);
         let _ = round.transaction.attempt(|transaction| {
             cleaner.step(transaction, &knowledge, &|_| false)?;
             let mut step = step(transaction, None, &[]);
             if !step.writes.is_empty() {
-                if self.keyspace.announces_upkeep && self.keyspace.has_level_16 {
+                if self.keyspace.announces_upkeep {
                     step.announce(&[]);
                 }
                 append(&mut round.entry, &step);

@@ -219,31 +219,3 @@ fn of_watched(found: Option<&dyn Collection>) -> u64 {
 fn of_lifetime(found: Option<&dyn Collection>) -> u64 {
     found.and_then(Collection::lifetime).map_or(0, |lifetime| xxh3_64(&lifetime.to_bytes()))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tombolo_core::{Dot, Mark, Stamp};
-
-    include!("../frozen/check.rs");
-
-    #[test]
-    fn reads_are_frozen() {
-        let seen = Seen { record: Some(1), members: Some(2), lifetime: Some(3), watched: Some(7) };
-        let keys = [(b"key"[..].into(), seen)].into();
-        let reads = Reads { keys, is_torn: true, checked: Some([(4, 5)].into()), leader: Some(6) };
-        assert_frozen("reads", &postcard::to_extend(&reads, Vec::new()).unwrap());
-    }
-
-    #[test]
-    fn the_hash_of_siblings_is_frozen() {
-        let siblings = [1, 2].map(|origin| Entry {
-            dot: Dot { origin: Incarnation(origin), seq: 3 },
-            stamp: Stamp(4),
-            mark: Mark::default(),
-            expires: None,
-            value: Some(b"value"[..].into()),
-        });
-        assert_frozen("read-siblings", &of_conflict(b"key", &siblings).to_be_bytes());
-    }
-}

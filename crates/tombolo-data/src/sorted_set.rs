@@ -53,7 +53,7 @@ impl SortedSetMut<'_, '_> {
         if sum.is_infinite() {
             return self.insert(member, sum).map(|_| sum);
         }
-        let exact = self.0.transaction.exact_step([before, sum].map(Decimal::of_float));
+        let exact = Total::exact_step([before, sum].map(Decimal::of_float));
         let ((), score) = self.0.add(member, exact.unwrap_or(Total::from(by)), |_| Ok(()))?;
         let score = (*score).try_into().map_or(sum, f64::from_be_bytes);
         if score == sum || self.0.transaction.may_be_inexact() {

@@ -117,13 +117,12 @@ impl<'a> Subject<'a> {
     }
 
     /// Returns true if this value of the record stands for a removal: increments that were taken
-    /// away, a clear marker, or the confirmation that a collection has expired.
+    /// away, or a clear marker.
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
-            Aspect::String | Aspect::Member(..) => false,
+            Aspect::String | Aspect::Member(..) | Aspect::Lifetime => false,
             Aspect::Cleared => true,
-            Aspect::Lifetime => Lifetime::parse(value).is_some_and(Lifetime::has_ended),
             Aspect::Increments(..) => crate::encoding::Sum::is_reset(value),
         }
     }

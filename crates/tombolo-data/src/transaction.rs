@@ -38,10 +38,6 @@ pub struct Start {
     pub(crate) leads_all: bool,
     /// True if a former member may be writing as a leader, because it was forgotten.
     pub(crate) has_forgotten: bool,
-    /// True if every node can read what level 16 of the protocol has added.
-    pub(crate) has_level_16: bool,
-    /// True once the transaction has stored something of that kind.
-    pub(crate) needs_level_16: bool,
     /// True if the keys of a bag are shown as sets.
     pub(crate) has_sets: bool,
     /// The lease that new values belong to.
@@ -73,8 +69,6 @@ impl Start {
             members: 0,
             leads_all: false,
             has_forgotten: false,
-            has_level_16: false,
-            needs_level_16: false,
             has_sets: false,
             lease: None,
             unique: 0,

@@ -58,16 +58,11 @@ pub(crate) struct Knowledge<'k> {
     final_lifetimes: VersionVector,
     /// True if the step makes room for a write, so that nothing waits for an absent member.
     pub(crate) is_short: bool,
-    pub(crate) is_level_15: bool,
     store: &'k dyn Store,
 }
 
 impl<'k> Knowledge<'k> {
-    pub(crate) fn of<S: Store>(
-        table: &'k Table<S>,
-        attendance: &Attendance,
-        is_level_15: bool,
-    ) -> Knowledge<'k> {
+    pub(crate) fn of<S: Store>(table: &'k Table<S>, attendance: &Attendance) -> Knowledge<'k> {
         let seen = Arc::new(table.seen());
         let stable = table.all_stable();
         // A table at rest need not wait for a round. Nor does a strict one, which has no members.
@@ -91,7 +86,6 @@ impl<'k> Knowledge<'k> {
             has_far_peers: table.has_far_peers(),
             final_lifetimes,
             is_short: false,
-            is_level_15,
             store: table.store(),
         }
     }

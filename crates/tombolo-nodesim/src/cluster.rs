@@ -173,9 +173,7 @@ impl Cluster {
     /// after one cannot know of it, and two nodes cannot tell whose clock has jumped.
     pub fn keeps_strict_time(&self) -> bool {
         let nodes = self.nodes.borrow();
-        !self.plan.is_old
-            && nodes.len() != 2
-            && nodes.iter().all(|it| it.started.get() < 2 * RESTART)
+        nodes.len() != 2 && nodes.iter().all(|it| it.started.get() < 2 * RESTART)
     }
 
     /// Makes all clients busy for a while, so that the next fault meets requests on their way.

@@ -42,8 +42,6 @@ pub struct Plan {
     pub prefers_merging: bool,
     /// The zones in which the nodes stand, by turns.
     pub zones: Option<[&'static str; 3]>,
-    /// True if the cluster begins at the protocol level of the release before.
-    pub is_old: bool,
     /// The time after which a member that is down is forgotten.
     pub forget_after: Duration,
     /// Length of a step. No packet is faster.
@@ -73,7 +71,6 @@ impl Plan {
             has_ballast: false,
             clients: 4,
             zones: Some(ZONES[1]),
-            is_old: false,
             forget_after: Duration::from_secs(3_600),
             tick: Duration::from_millis(5),
             delay: Duration::from_millis(1),
@@ -94,8 +91,6 @@ impl Plan {
         actions.extend((is_about_tables && percent(30)).then_some(&Action::Failovers));
         let prefers_merging = !is_about_tables && percent(35);
         actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
-        let is_old = percent(12) || actions.contains(&&Action::FinishUpgrade);
-        actions.extend(is_old.then_some(&Action::FinishUpgrade));
         let mut plan = Plan {
             nodes,
             disks: if percent(15) { nodes.min(3) } else { nodes },
@@ -107,7 +102,6 @@ impl Plan {
             clients: one_of([4, 8, 12]),
             prefers_merging,
             zones: ZONES.get(chance::within(0..7) as usize).copied(),
-            is_old,
             forget_after: Duration::from_secs(3_600),
             tick: Duration::from_millis(one_of([1, 2, 5, 5, 10, 10, 10, 10, 10, 10])),
             delay: Duration::from_millis(one_of([1, 1, 10, 40])),

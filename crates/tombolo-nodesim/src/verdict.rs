@@ -129,7 +129,6 @@ listed! {
         RemoveNode,
         ReplaceMachines,
         MoveCluster,
-        FinishUpgrade,
         ChangeTables,
         ChangeMergingTable,
         Restore,

@@ -49,8 +49,6 @@ pub(crate) struct Hello {
     pub(crate) has_leader: bool,
     /// The last entry of the node's log, while it hears from no leader.
     pub(crate) last_entry: Option<LogId>,
-    /// It follows the message, where a node of level 15 does not look.
-    #[serde(skip)]
     pub(crate) condition: Condition,
 }
 
@@ -63,7 +61,7 @@ pub(crate) struct Listed {
     pub(crate) lag: Option<u64>,
 }
 
-/// The end of a hello.
+/// The part of a hello that says how fit the node is to lead.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Condition {
     /// True if the node is leaving, or its disk hangs.
@@ -72,25 +70,17 @@ pub(crate) struct Condition {
     pub(crate) dismissed: BTreeSet<String>,
     /// The index of the last applied entry, if the node leads.
     pub(crate) applied: u64,
-    /// True if the node has a zone. One of level 15 has none, and may reorder appends.
+    /// True if the node has a zone.
     pub(crate) has_zone: bool,
 }
 
 impl Message {
     fn encode(&self) -> Vec<u8> {
-        let encoded = match self {
-            Message::Hello(hello) => postcard::to_stdvec(&(self, &hello.condition)),
-            _ => postcard::to_stdvec(self),
-        };
-        encoded.expect("a vector takes any size")
+        postcard::to_stdvec(self).expect("a vector takes any size")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {
-        let (mut message, rest) = postcard::take_from_bytes(bytes).ok()?;
-        if let (Message::Hello(hello), [_, ..]) = (&mut message, rest) {
-            hello.condition = postcard::from_bytes(rest).ok()?;
-        }
-        Some(message)
+        postcard::from_bytes(bytes).ok()
     }
 }
 
@@ -326,87 +316,6 @@ impl Client {
             self.call(Call::Piece(number, offset, piece.into())).await?;
             snapshot = rest;
             offset += PIECE;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::rules::Charter;
-    use crate::types::{Command, Entry};
-    use openraft::testing::log_id;
-    use openraft::{EntryPayload, Membership};
-
-    include!("../frozen/check.rs");
-
-    fn check(name: &str, message: &Message) {
-        assert_frozen(name, &postcard::to_stdvec(message).unwrap());
-    }
-
-    #[test]
-    fn the_hello_is_frozen() {
-        let standing = Standing {
-            seat: 1,
-            charter: Some(Charter { id: 2, recoveries: 3, founders: [(4, "n1".into())].into() }),
-            can_vote: true,
-            has_fault: false,
-            has_entries: true,
-            wants_group: false,
-            backs: Some(5),
-        };
-        let member = Listed { name: "n1".into(), votes: true, up: false, lag: Some(6) };
-        let last_entry = Some(log_id::<Types>(7, 8, 9));
-        let dismissed = ["n2".to_owned()].into();
-        let condition =
-            Condition { wants_successor: true, dismissed, applied: 10, has_zone: false };
-        let hello =
-            Hello { standing, leads: Some(vec![member]), has_leader: true, last_entry, condition };
-        let message = Message::Hello(Box::new(hello));
-        check("raft-hello", &message);
-        assert_frozen("raft-hello-with-condition", &message.encode());
-        let applied = |bytes: &[u8]| match Message::decode(bytes) {
-            Some(Message::Hello(hello)) => hello.condition.applied,
-            _ => panic!("it is no hello"),
-        };
-        assert_eq!(applied(&message.encode()), 10);
-        assert_eq!(applied(&postcard::to_stdvec(&message).unwrap()), 0);
-    }
-
-    #[test]
-    fn calls_and_returns_are_frozen() {
-        let vote = Vote::new(1, 2);
-        let id = log_id::<Types>(3, 4, 5);
-        let nodes = BTreeMap::from([(4, "n1".to_owned())]);
-        let payloads = [
-            EntryPayload::Blank,
-            EntryPayload::Normal(Command(Bytes::from_static(b"command"))),
-            EntryPayload::Membership(Membership::new(vec![[4].into()], nodes).unwrap()),
-        ];
-        let entries = payloads.map(|payload| Entry { log_id: id, payload }).into();
-        let last = Some(id);
-        let append = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: None };
-        for call in [
-            Call::Append(append),
-            Call::PreVote(VoteRequest::new(vote, last).into()),
-            Call::Vote(VoteRequest::new(vote, last).into()),
-            Call::Transfer(TransferLeaderRequest::new(vote, 6, last)),
-            Call::Piece(6, 7, Bytes::from_static(b"piece")),
-            Call::Install(6, vote),
-        ] {
-            check("raft-call", &Message::Call(8, 9, call));
-        }
-        for result in [
-            Return::Append(Appended::All),
-            Return::Append(Appended::UpTo(last)),
-            Return::Append(Appended::Conflict),
-            Return::Append(Appended::HigherVote(vote)),
-            Return::Vote(VoteResponse::new(vote, last, true)),
-            Return::Transfer(Ok(())),
-            Return::Piece,
-            Return::Install(SnapshotResponse::new(vote)),
-        ] {
-            check("raft-return", &Message::Return(8, Some(result)));
         }
     }
 }

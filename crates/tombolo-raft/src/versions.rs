@@ -6,9 +6,9 @@ use std::path::Path;
 use tombolo_platform::disk::disk;
 use xxhash_rust::xxh3::Xxh3;
 
-pub(crate) const IDENTITY: &[u8] = b"tombolo identity 1\n";
-pub(crate) const LOG: &[u8] = b"tombolo log 1\n";
-pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 1\n";
+pub(crate) const IDENTITY: &[u8] = b"tombolo identity 2\n";
+pub(crate) const LOG: &[u8] = b"tombolo log 2\n";
+pub(crate) const SNAPSHOT: &[u8] = b"tombolo snapshot 2\n";
 
 /// Returns the reason why a node must not start with a file that should begin with `known`.
 pub(crate) fn obstacle(file: &Path, known: &[u8]) -> Option<String> {
@@ -60,7 +60,7 @@ mod tests {
             obstacle(&file, LOG)
         };
         assert_eq!(look(LOG, LOG), None);
-        assert_eq!(look(b"tombolo log 2\n", LOG), None);
-        assert!(look(b"tombolo log 2\n", b"tombolo log 2\n").is_some());
+        assert_eq!(look(b"tombolo log 9\n", LOG), None);
+        assert!(look(b"tombolo log 9\n", b"tombolo log 9\n").is_some());
     }
 }

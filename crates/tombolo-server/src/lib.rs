@@ -23,7 +23,6 @@ mod collections;
 mod conflicts;
 mod databases;
 mod declare;
-mod level15;
 mod lock;
 mod operate;
 

@@ -2,12 +2,11 @@
 
 use tombolo::raw::RawTable;
 use tombolo::raw::Reservation;
-use tombolo::{Consistency, Declaration, Node, WriteError};
+use tombolo::{Declaration, Node, WriteError};
 use tombolo_redis::DATABASES;
 
 use crate::databases::{NUMBERS, recorded, table_name, usual_name, usual_number};
 use crate::declare::{PATIENCE, declare};
-use crate::level15::{self, is_for_the_log};
 use crate::operate::{OperationError, check_not_strict};
 
 /// Creates a table unless it exists. `is_fixed` says if the settings keep a number for strict
@@ -18,11 +17,12 @@ pub(crate) async fn create_of_any_level(
     declaration: Declaration,
     is_fixed: impl Fn(u8) -> bool,
 ) -> Result<(), OperationError> {
-    if is_for_the_log(node, declaration.consistency) {
+    if declaration.is_strict() {
         return create(node, name, &declaration, None).await;
     }
     check_name(node, name, &declaration, is_fixed)?;
-    level15::confirm_creation(&declare(node, name, declaration, PATIENCE).await?).await
+    declare(node, name, declaration, PATIENCE).await?;
+    Ok(())
 }
 
 /// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
@@ -79,7 +79,7 @@ async fn reserve_unless_kept(
     reserve(node, number, name).await.map(Some)
 }
 
-/// Has the log take a number that a strict table has by its name, by a restore, or from level 15.
+/// Has the log take a number that a strict table has by its name, or by a restore.
 pub(crate) async fn log_number(
     node: &Node,
     table: &RawTable,
@@ -118,10 +118,9 @@ pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), Oper
     )))
 }
 
-/// Returns the strict tables that have a number by a restore or from level 15, which the log lacks.
+/// Returns the strict tables that have a number by a restore, which the log lacks.
 pub(crate) fn unlogged(node: &Node) -> Vec<(u8, RawTable)> {
-    let all = (0..DATABASES).filter(|_| is_for_the_log(node, Consistency::Strict));
-    let free = all.filter(|number| node.admin().strict_table_of(*number).is_none());
+    let free = (0..DATABASES).filter(|number| node.admin().strict_table_of(*number).is_none());
     let tables = free.filter_map(|it| Some((it, node.raw_table(&table_name(node, it))?)));
     tables.filter(|(_, table)| table.is_strict()).collect()
 }

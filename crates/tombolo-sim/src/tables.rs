@@ -299,7 +299,7 @@ impl Tables for SimTables {
     fn memory(&self) -> Option<MemoryUse> {
         let limit = self.limit.get()?;
         let used = self.tables.borrow().values().map(|it| it.reader.bytes() as u64).sum();
-        Some(MemoryUse { used, limit, may_hold: true })
+        Some(MemoryUse { used, limit })
     }
 
     fn evictable(&self, id: TableId) -> u64 {

@@ -53,12 +53,10 @@ pub struct Status {
     pub missing: Vec<String>,
     /// The reason why clients should go to another node, as `/ready?majority` gives it. `None` if
     /// the node is ready and has a majority.
-    #[serde(default)]
     pub not_serving: Option<String>,
     /// All members, this node first.
     pub members: Vec<MemberStatus>,
     /// The sites, by name. Empty unless this node has a zone, and knows several sites.
-    #[serde(default)]
     pub sites: Vec<SiteStatus>,
     /// Links of this node that are up.
     pub links: Vec<LinkStatus>,
@@ -104,7 +102,6 @@ pub struct Status {
     /// Certificates that the node presents to peers and clients.
     pub certificates: Vec<CertificateStatus>,
     /// Risks of the cluster's set-up. The HTTP interface adds those of the clients' commands.
-    #[serde(default)]
     pub risks: Vec<crate::Risk>,
 }
 

@@ -14,14 +14,11 @@ pub struct StrictStatus {
     pub unavailable: Option<String>,
     /// Number of further voters that may fail while the rest are a majority. `None` if this node
     /// reaches no majority.
-    #[serde(default)]
     pub survives: Option<u32>,
     /// Risks that are no faults yet, each with its remedy: a zone that has half of the voters.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// Milliseconds by which the time of the strict tables is ahead of the cluster time. It is 0
     /// unless all clocks have jumped. Absolute expiries are converted by it.
-    #[serde(default)]
     pub clock_offset_ms: i64,
     /// The voters and the learners, by name.
     pub members: Vec<StrictMember>,
@@ -54,7 +51,6 @@ pub struct StrictMember {
     /// Name of the node.
     pub name: String,
     /// The zone of the node, if it has one and this node has been linked with it.
-    #[serde(default)]
     pub zone: Option<String>,
     /// True for a voter, false for a learner.
     pub votes: bool,

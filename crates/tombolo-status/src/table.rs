@@ -51,7 +51,6 @@ pub struct TableStatus {
     pub siblings: usize,
     /// For each budget that was exceeded since this node started, the number of items that the
     /// table has given up although an absent node could need them.
-    #[serde(default)]
     pub given_up: BTreeMap<String, u64>,
     /// Size of the conflict ledger.
     pub ledger: LedgerStatus,

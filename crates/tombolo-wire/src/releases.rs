@@ -15,7 +15,7 @@ const LEAST_RELEASE: usize = 13;
 /// The release of Tombolo that a process runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
-    /// Name of the release, such as `0.2.0`.
+    /// Name of the release, such as `0.4.0`.
     pub name: String,
     /// Lowest version of the protocol that the release speaks.
     pub lowest: u16,

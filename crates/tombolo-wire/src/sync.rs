@@ -2,15 +2,15 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
-    read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
-    write_set, write_vector,
+    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dots, read_entry, read_map, read_option, read_seq,
+    read_set, read_vector, write_dots, write_entry, write_map, write_option, write_set,
+    write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dot, DotSet, Dots, Incarnation, LiveSet, Purpose,
-    Rest, Stamp, SyncBody, SyncEnd,
+    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, Incarnation, LiveSet, Purpose, Rest, Stamp,
+    SyncBody, SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -19,13 +19,8 @@ const BEGIN: u8 = 2;
 const CHUNK: u8 = 3;
 const DONE: u8 = 4;
 const ASK_MORE: u8 = 5;
-
-// Tags of level 16.
-const ASK_WITH_RECLAIMED: u8 = 6;
-const DONE_WITH_SETS: u8 = 7;
-const OFFER: u8 = 8;
-const FULL: u8 = 9;
-const CHUNK_WITH_RECLAIMED: u8 = 10;
+const OFFER: u8 = 6;
+const FULL: u8 = 7;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -35,14 +30,11 @@ const LOOK: u8 = 3;
 /// Shortest encoding of a key in a chunk: its length and two counts.
 const LEAST_KEY: usize = 3;
 
-/// Number of removed-ahead dots beyond which their list might not fit into a frame. A cache has
-/// that many when it evicts during a large merge.
-const MOST_LISTED: u64 = 4 << 20;
-
 pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
         SyncBody::Ask(ask) => {
-            write_tag(out, [ASK, ASK_WITH_RECLAIMED], &ask.reclaimed);
+            out.push(ASK);
+            write_map(out, &ask.reclaimed, write_set);
             write_ask(out, ask);
         }
         SyncBody::AskMore { parts } => {
@@ -58,7 +50,8 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::varint(out, begin.lacking);
         }
         SyncBody::Chunk(chunk) => {
-            write_tag(out, [CHUNK, CHUNK_WITH_RECLAIMED], &chunk.reclaimed);
+            out.push(CHUNK);
+            write_map(out, &chunk.reclaimed, write_set);
             write_chunk(out, chunk);
         }
         SyncBody::Offer => out.push(OFFER),
@@ -67,67 +60,34 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write::u64(out, *missing);
         }
         SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed }) => {
-            let count: u64 = removed_ahead.values().map(DotSet::len).sum();
-            let has_sets = !reclaimed.is_empty() || count > MOST_LISTED;
-            out.push(if has_sets { DONE_WITH_SETS } else { DONE });
+            out.push(DONE);
             write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
             });
-            if has_sets {
-                write_map(out, removed_ahead, write_set);
-                write_map(out, reclaimed, write_set);
-            } else {
-                write::count(out, count as usize);
-                Dot::each(removed_ahead).for_each(|dot| write_dot(out, dot));
-            }
+            write_map(out, removed_ahead, write_set);
+            write_map(out, reclaimed, write_set);
         }
     }
 }
 
-fn read_end(reader: &mut Reader<'_>, has_sets: bool) -> Read<SyncEnd> {
-    let live = reader.list("live", 8 + LEAST_SET, read_live)?;
-    let mut end = SyncEnd { live, ..SyncEnd::default() };
-    if has_sets {
-        end.removed_ahead = read_sets(reader, "removed ahead")?;
-        end.reclaimed = read_sets(reader, "reclaimed")?;
-    } else {
-        for _ in 0..reader.count("removed ahead", LEAST_DOT)? {
-            let Dot { origin, seq } = read_dot(reader, "removed ahead")?;
-            end.removed_ahead.entry(origin).or_default().insert(seq);
-        }
-    }
-    Ok(end)
+fn read_end(reader: &mut Reader<'_>) -> Read<SyncEnd> {
+    Ok(SyncEnd {
+        live: reader.list("live", 8 + LEAST_SET, read_live)?,
+        removed_ahead: read_sets(reader, "removed ahead")?,
+        reclaimed: read_sets(reader, "reclaimed")?,
+    })
 }
 
 fn read_sets(reader: &mut Reader<'_>, field: &'static str) -> Read<Dots> {
     read_map(reader, field, 8 + LEAST_SET, |reader| read_set(reader, field))
 }
 
-/// Writes the first of two tags, or the second and the `reclaimed` dots if there are any.
-fn write_tag(out: &mut Vec<u8>, [plain, with_dots]: [u8; 2], reclaimed: &Dots) {
-    if reclaimed.is_empty() {
-        return out.push(plain);
-    }
-    out.push(with_dots);
-    write_map(out, reclaimed, write_set);
-}
-
-/// Reads the reclaimed dots, if the tag says that they follow.
-fn read_reclaimed(reader: &mut Reader<'_>, follow: bool) -> Read<Dots> {
-    if !follow {
-        return Ok(Dots::new());
-    }
-    let dots = read_sets(reader, "reclaimed")?;
-    // A message without any has the other tag.
-    if dots.is_empty() { Err(reader.unknown("reclaimed", 0u8)) } else { Ok(dots) }
-}
-
 pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
     match reader.u8("step")? {
         // Rename the reader, so that an error names the sync message and not only the frame kind.
-        tag @ (ASK | ASK_WITH_RECLAIMED) => {
-            let reclaimed = read_reclaimed(reader.rename("sync ask"), tag != ASK)?;
+        ASK => {
+            let reclaimed = read_sets(reader.rename("sync ask"), "reclaimed")?;
             read_ask(reader, reclaimed).map(SyncBody::Ask)
         }
         ASK_MORE => Ok(SyncBody::AskMore { parts: read_parts(reader.rename("sync ask more"))? }),
@@ -140,15 +100,13 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
                 lacking: reader.varint("lacking")?,
             }))
         }
-        tag @ (CHUNK | CHUNK_WITH_RECLAIMED) => {
-            let reclaimed = read_reclaimed(reader.rename("sync chunk"), tag != CHUNK)?;
+        CHUNK => {
+            let reclaimed = read_sets(reader.rename("sync chunk"), "reclaimed")?;
             read_chunk(reader, reclaimed).map(SyncBody::Chunk)
         }
         OFFER => Ok(SyncBody::Offer),
         FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
-        tag @ (DONE | DONE_WITH_SETS) => {
-            read_end(reader.rename("sync done"), tag != DONE).map(SyncBody::Done)
-        }
+        DONE => read_end(reader.rename("sync done")).map(SyncBody::Done),
         other => Err(reader.unknown("step", other)),
     }
 }

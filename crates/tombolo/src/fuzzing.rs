@@ -104,7 +104,7 @@ pub fn handshake(input: &[u8]) {
     let local = Local {
         level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
         profile: Default::default(),
-        is_new: Default::default(),
+        speaks: tombolo_wire::hello::PROTOCOLS,
         id: NodeId { name: "here".to_owned(), started: 1 },
         clusters: vec!["tombolo".to_owned()],
         address: "here:1".to_owned(),

@@ -42,7 +42,7 @@ fn local(id: &NodeId) -> Local {
     Local {
         level: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
         profile: Default::default(),
-        is_new: Default::default(),
+        speaks: tombolo_wire::hello::PROTOCOLS,
         id: id.clone(),
         clusters: vec!["tombolo".to_owned()],
         address: "127.0.0.1:1".to_owned(),

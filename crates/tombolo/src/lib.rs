@@ -12,8 +12,6 @@ mod codec;
 mod database;
 mod definition;
 mod engine;
-#[cfg(test)]
-mod frozen;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod handle;

@@ -18,9 +18,6 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
         engine.tables().collected().await;
         tokio::time::sleep(ROUND).await;
         let mut busy = VecDeque::from(engine.tables().take_collected());
-        if engine.upgrade().is_new() && busy.iter().any(|table| table.needs_level_16()) {
-            engine.take_highest_level();
-        }
         let mut turn = Turn::new(Duration::ZERO);
         while let Some(table) = busy.pop_front() {
             let step = table.clean();

@@ -1,4 +1,5 @@
-//! The data directories and backups in `frozen/`, which earlier builds have written.
+//! The files in `frozen/`, which earlier releases have written. Their backups must be restored, and
+//! the data directories of 0.2.0 and 0.3.0 must be refused without a change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,7 +11,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client};
 
-use crate::common::{Node, PATIENCE, free_ports, tombolo, wait_until, wait_until_whole};
+use crate::common::{Node, PATIENCE, tombolo, wait_until};
 
 /// The tables of a sample that hold keys of every type, with their declarations.
 const DATABASES: [&str; 4] = [
@@ -65,18 +66,17 @@ const READS: &str = "DBSIZE; MGET string expiring deleted renewed counter float;
     XREADGROUP GROUP g c STREAMS stream >; GET exact; HGET hash d; XINFO STREAM once; \
     XPENDING once g; XADD once IDMP p m * f 2; XADD once IDMPAUTO q * f 3";
 
+/// The folders of the releases whose data can only be moved by a backup.
+const OLD_RELEASES: [&str; 2] = ["release-0.2.0", "release-0.3.0"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../frozen")
 }
 
-/// Returns the folders `KIND-VERSION`, by their versions.
-fn folders(kind: &str) -> BTreeMap<u16, PathBuf> {
-    let entries = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap());
-    let versioned = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        Some((name.strip_prefix(kind)?.strip_prefix('-')?.parse().ok()?, entry.path()))
-    });
-    versioned.collect()
+/// Returns the folders that have a backup, and the replies that a node must give after its restore.
+fn backup_folders() -> Vec<PathBuf> {
+    let entries = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path());
+    entries.filter(|folder| folder.join("replies.txt").exists() || is_new(folder)).collect()
 }
 
 /// Returns true if `frozen/add` is filling this folder.
@@ -150,10 +150,10 @@ fn sample(dir: &Path) -> Node {
     node
 }
 
-/// Writes down what a node shows of a sample. `more` are further commands for each database.
-fn record(node: &Node, folder: &Path, more: &str) {
+/// Writes down what a node shows of a sample.
+fn record(node: &Node, folder: &Path) {
     let databases = DATABASES.into_iter().chain(["late"]);
-    let databases = databases.map(|table| format!("SELECT {}; {more}{READS}", name(table)));
+    let databases = databases.map(|table| format!("SELECT {}; {READS}", name(table)));
     let numbers = [9, 8, 7].map(|number| format!("SELECT {number}; DBSIZE"));
 
     let commands = databases.chain(numbers).chain([OWN_READS.to_owned()]).collect::<Vec<_>>();
@@ -166,13 +166,7 @@ fn compare(node: &Node, folder: &Path) {
     let replies = fs::read_to_string(folder.join("replies.txt")).unwrap();
     let now = ask(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
     for (now, then) in now.lines().zip(replies.lines()) {
-        // The keys in one reply of SCAN have no order.
-        let words = |line: &str| {
-            let mut words: Vec<_> = line.split('"').map(str::to_owned).collect();
-            words.sort_by_key(|word| line.starts_with("SCAN ").then(|| word.clone()));
-            words
-        };
-        assert_eq!(words(now), words(then), "{folder:?}");
+        assert_eq!(now, then, "{folder:?}");
     }
     // A table that had fragments in 0.2.0 or 0.3.0 is restored as one ordinary table.
     let tables = fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "");
@@ -185,70 +179,10 @@ fn unpack(folder: &Path) -> TempDir {
     dir
 }
 
-/// The last release that does not speak the highest version of the protocol.
-const BEFORE_THE_HIGHEST: &str = "0.2.0";
-
-#[test]
-fn the_frozen_data_directories_of_all_spoken_protocols_are_read() {
-    let folders = folders("protocol");
-    let (lowest, highest) = tombolo::Node::PROTOCOLS.into_inner();
-    assert!(folders.contains_key(&lowest));
-    assert!(folders.contains_key(&highest), "run frozen/add");
-    for folder in folders.values() {
-        if is_new(folder) {
-            let dir = tempfile::tempdir().unwrap();
-            let mut node = sample(dir.path());
-            node.process.signal(Signal::TERM);
-            assert!(node.process.wait().success());
-            let archive = folder.join("data.tar.gz");
-            succeed(Command::new("tar").arg("-czf").arg(archive).arg(".").current_dir(&dir));
-            let node = start(dir.path());
-            node.wait_until_ready();
-            record(&node, folder, "GET string; TOMBOLO FINGERPRINT; SCAN 0 COUNT 100; ");
-        }
-        // A comparison takes entries from streams, so each has its own copy.
-        for (is_upgraded, is_restarted) in [(false, false), (true, false), (true, true)] {
-            let dir = unpack(folder);
-            let mut node = start(dir.path());
-            node.wait_until_ready();
-            if is_upgraded {
-                succeed(tombolo().args(["upgrade", "finish", "--http", &node.http()]));
-                // The answer comes from the log of the new level.
-                let create = ["TOMBOLO", "CREATE", "later", "CONSISTENCY", "strict"];
-                assert_eq!(node.call(&create).error(), None);
-                assert_eq!(node.call(&["TOMBOLO", "DROP", "later"]).error(), None);
-            }
-            if is_restarted {
-                drop(node);
-                node = start(dir.path());
-                node.wait_until_ready();
-            }
-            compare(&node, folder);
-        }
-    }
-}
-
-/// `assert_frozen` reads only the newest folder, so this extends its checks to the older ones.
-#[test]
-fn the_newest_protocol_has_all_frozen_bytes_of_the_older_ones() {
-    let mut folders = folders("protocol");
-    let newest = folders.pop_last().unwrap().1;
-    // Other tests are still writing the file.
-    if is_new(&newest) {
-        return;
-    }
-    let read = |folder: &Path| fs::read_to_string(folder.join("bytes.txt")).unwrap();
-    let kept = read(&newest);
-    for (level, folder) in folders {
-        for line in read(&folder).lines() {
-            assert!(kept.lines().any(|it| it == line), "level {level} is spoken, and needs {line}");
-        }
-    }
-}
-
 #[test]
 fn the_files_of_sites_and_of_a_removal_keep_their_form() {
     let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("level"), tombolo::Node::PROTOCOLS.end().to_string()).unwrap();
     let sites = dir.path().join("sites");
     fs::write(&sites, "n2\twest\n").unwrap();
     let arguments = ["--data-dir", dir.path().to_str().unwrap(), "--zone", "east/a"];
@@ -264,87 +198,76 @@ fn the_files_of_sites_and_of_a_removal_keep_their_form() {
 
 #[test]
 fn all_frozen_backups_are_restored() {
-    let of_levels = folders("backup-of-level");
-    let folders = folders("backup");
+    let folders = backup_folders();
     let backup = |node: &Node, verb, file: &Path| {
         succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
     };
-    assert!(!folders.is_empty());
-    let released = ["release-0.2.0", "release-0.3.0"].map(|name| root().join(name));
-    for folder in folders.values().chain(of_levels.values()).chain(&released) {
+    assert!(OLD_RELEASES.iter().all(|name| folders.contains(&root().join(name))));
+    for folder in &folders {
         let file = folder.join("tables.backup");
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
             let node = sample(dir.path());
             backup(&node, "backup", &file);
-            record(&node, folder, "");
+            record(&node, folder);
         }
         let dir = tempfile::tempdir().unwrap();
         let node = start(dir.path());
         node.wait_until_ready();
         backup(&node, "restore", &file);
         compare(&node, folder);
-        let fresh = dir.path().join("fresh.backup");
-        backup(&node, "backup", &fresh);
-        let newest = folders.keys().last().unwrap();
-        assert_eq!(fs::read(fresh).unwrap()[8..10], newest.to_le_bytes(), "run frozen/add");
     }
 }
 
 #[test]
-fn a_cluster_starts_from_the_directories_of_the_last_release_and_finishes_its_upgrade() {
-    let folder = root().join(format!("release-{BEFORE_THE_HIGHEST}"));
-    let dir = unpack(&folder);
-    let ports = [(); 3].map(|()| free_ports(3));
-    let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
-    let nodes = [0, 1, 2].map(|at| {
-        let name = format!("n{}", at + 1);
-        let data = dir.path().join(&name);
-        Node::start_on(ports[at], &name, &["--data-dir", data.to_str().unwrap(), "--join", &join])
-    });
-    wait_until_whole(&nodes);
-    let api = Api::new(&nodes[2].http());
-    wait_until("the finish", || api.post("upgrade/finish", &json!({})).is_ok());
-    compare(&nodes[2], &folder);
+fn a_data_directory_of_an_old_release_is_refused_and_stays_unchanged() {
+    for release in OLD_RELEASES {
+        let unpacked = unpack(&root().join(release));
+        // The process of n3 was killed, and that of n1 has stopped cleanly.
+        for dir in ["n1", "n3"].map(|name| unpacked.path().join(name)) {
+            // Each round removes more, until only the Raft log is left.
+            for removed in [None, Some("/level"), Some("/lock"), Some(".snapshot")] {
+                let is_removed = |file: &&PathBuf| {
+                    removed.is_some_and(|it| file.to_string_lossy().ends_with(it))
+                };
+                contents(&dir)
+                    .keys()
+                    .filter(is_removed)
+                    .for_each(|it| fs::remove_file(it).unwrap());
+                let before = contents(&dir);
+                let mut node = start(&dir);
+                assert_eq!(node.process.wait().code(), Some(1), "{dir:?} without {removed:?}");
+                let output = node.process.output();
+                assert!(output.contains("`tombolo backup tables.backup`"), "{output}");
+                assert!(output.contains("`tombolo restore tables.backup`"), "{output}");
+                assert!(contents(&dir) == before, "{dir:?} without {removed:?}");
+            }
+        }
+    }
 }
 
-/// Commands that need level 16, with the tables of the frozen data that they use.
-const OF_LEVEL_16: [(&str, &str); 13] = [
-    ("ordered", "TOMBOLO CREATE sites CONSISTENCY zonal"),
-    ("ordered", "TOMBOLO CREATE merged POLICY lua(seven)"),
-    ("version", "TOMBOLO LEASE GRANT 9000"),
-    ("version", "TOMBOLO WITH 5f0c19e2ab SET a b"),
-    ("ordered", "DELIFEQ string v"),
-    ("ordered", "DIGEST renewed"),
-    ("ordered", "INCREX counter"),
-    ("eventual", "MSETEX 1 a b"),
-    ("strict", "XCFGSET stream IDMP-DURATION 9"),
-    ("strict", "XIDMPRECORD stream producer message 3-1"),
-    ("strict", "XNACK stream g FAIL IDS 1 3-1"),
-    ("strict", "XACKDEL stream g IDS 1 2-1"),
-    ("strict", "XDELEX stream IDS 1 5-1"),
-];
+/// Returns the data directory of a node that had the [`sample`], and has stopped cleanly.
+fn sample_directory() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = sample(dir.path());
+    node.process.signal(Signal::TERM);
+    assert!(node.process.wait().success());
+    dir
+}
 
 #[test]
-fn the_commands_of_level_16_are_refused_with_the_remedy_until_the_finish() {
-    let dir = unpack(&folders("protocol")[&15]);
-    let node = start(dir.path());
+fn a_restart_keeps_every_type_and_policy() {
+    let expected = tempfile::tempdir().unwrap();
+    // Recording takes entries from streams, so the comparison needs a sample of its own.
+    let [recorded, restarted] = [tempfile::tempdir().unwrap(), sample_directory()];
+    record(&sample(recorded.path()), expected.path());
+    let node = start(restarted.path());
     node.wait_until_ready();
-    let mut client = Client::connect(&node.resp(), PATIENCE).unwrap();
-    let mut error_of = |(table, command): (&str, &str)| {
-        assert_eq!(client.call(&["SELECT", table]).unwrap().error(), None);
-        let reply = client.call(&command.split(' ').collect::<Vec<_>>()).unwrap();
-        reply.error().unwrap_or_default().to_owned()
-    };
-    for case in OF_LEVEL_16 {
-        let error = error_of(case);
-        assert!(error.contains("run `tombolo upgrade finish`"), "{case:?}: {error}");
-    }
-    succeed(tombolo().args(["upgrade", "finish", "--http", &node.http()]));
-    for case in OF_LEVEL_16 {
-        let error = error_of(case);
-        assert!(error.is_empty() || error.starts_with("NOLEASE"), "{case:?}: {error}");
-    }
+    // The record in the table `version` ends with the process that owns it.
+    let tables = expected.path().join("tables.txt");
+    let text = fs::read_to_string(&tables).unwrap();
+    fs::write(tables, text.replace("owner_down=hide, with its record", "owner_down=hide")).unwrap();
+    compare(&node, expected.path());
 }
 
 /// Returns all files below a directory, with their bytes.
@@ -362,7 +285,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 #[test]
 fn a_node_that_cannot_read_a_file_does_not_start_and_changes_nothing() {
-    let dir = unpack(&folders("protocol")[tombolo::Node::PROTOCOLS.start()]);
+    let dir = sample_directory();
     fs::write(dir.path().join("unfinished.snapshot.tmp"), "half").unwrap();
     let sound = contents(dir.path());
     // Each later file has only a beginning of version 99, and a right checksum.

@@ -320,29 +320,3 @@ fn a_drop_frees_a_number_through_a_crash_and_a_restore_says_that_it_is_taken() {
     let (code, said) = operate(&node, &["restore", &backup]);
     assert!(code == 1 && said.contains("database 7 is the strict table jobs"), "{said}");
 }
-
-#[test]
-fn a_restore_takes_no_number_that_the_log_still_lacks_after_an_upgrade() {
-    let machines = Machines::new();
-    let backup = machines.folder.path().join("backup").display().to_string();
-    let join = [0, 1, 2].map(|at| format!("127.0.0.1:{}", machines.ports[at] + 2)).join(",");
-    let nodes = [0, 1, 2].map(|at| {
-        let disk = machines.disk(at);
-        fs::create_dir(&disk).unwrap();
-        fs::write(disk.join("level"), "15\n").unwrap();
-        let flags = ["--data-dir", disk.to_str().unwrap(), "--join", &join];
-        Node::start_on(machines.ports[at], &format!("n{}", at + 1), &flags)
-    });
-    wait_until_whole(&nodes);
-    assert_eq!(operate(&nodes[0], &["backup", &backup]).0, 0);
-    create(&nodes[0], "locks");
-    let [one, two, three] = nodes;
-    wait_for_voters(&[&one, &two], "n1 n2 n3");
-    drop(three);
-    assert_eq!(operate(&one, &["upgrade", "finish"]).0, 0);
-    wait_until("the restore is refused", || {
-        let (code, said) = operate(&one, &["restore", &backup, "--exact"]);
-        assert_eq!(code, 1, "{said}");
-        said.contains("n3 is away")
-    });
-}

@@ -7,7 +7,6 @@ pub use epochs::{Epochs, Past};
 pub use policy::{Arguments, Policy, PolicyFacts, Versioned};
 
 use crate::word::words;
-use alloc::string::String;
 use alloc::string::ToString;
 use core::fmt;
 use core::time::Duration;
@@ -223,9 +222,6 @@ pub enum DeclarationError {
          and loses no record; leave {0} out"
     )]
     Strict(&'static str),
-    /// Nodes of the last release could not read this setting.
-    #[error("{0} needs all nodes on this release; run `tombolo upgrade finish` first")]
-    NeedsUpgrade(String),
     /// The memory limit is 0, so no record would fit.
     #[error("a max_memory of 0 leaves no room for any record; leave it out for no limit")]
     NoMemory,

@@ -37,7 +37,7 @@ pub enum Policy {
     /// If islands that meet have a conflict, the smaller one takes the other's content.
     YieldIsland,
     /// A function in Lua decides, which the daemons run. The text is `NAME@DIGEST`: the name of the
-    /// function, and the digest of its library. Needs level 16 of the protocol.
+    /// function, and the digest of its library.
     Lua(String),
 }
 

@@ -188,11 +188,6 @@ impl<T: Tables> Catalog<T> {
         self.host.remove(id);
     }
 
-    /// Forgets a table, and leaves it to the host.
-    pub(super) fn release(&mut self, id: TableId) {
-        self.tables.remove(&id);
-    }
-
     fn of(&mut self, id: TableId) -> &mut Declared {
         self.tables.get_mut(&id).expect("the table is declared")
     }

@@ -182,10 +182,9 @@ impl<T: Tables> Context<T> {
 
     /// Requests a sync, unless the table is paused or has an open sync with this peer.
     pub(super) fn ask_for(&mut self, now: Millis, peer: Incarnation, table: TableId, aim: Aim) {
-        let is_strict = self.catalog[table].declaration.is_strict();
         let ask = self.catalog.with(table, |machine| {
             // A second request would make the peer abandon the response under way.
-            let may = machine.asking(peer).is_none() && !machine.is_paused() && !is_strict;
+            let may = machine.asking(peer).is_none() && !machine.is_paused();
             may.then(|| machine.ask(peer, aim, Vec::new(), now))
         });
         if let Some((session, body)) = ask {

@@ -245,11 +245,7 @@ impl<T: Tables> Holding<'_, T> {
     /// Handles a linked peer that also has the table: starts replicating with the peer, or holds it
     /// apart.
     pub(super) fn meet(&mut self, peer: Incarnation, id: TableId) {
-        if self.cx.catalog[id].declaration.is_strict() {
-            // The nodes share only the declaration. The records come from the log (rule 17).
-            self.replication.add_peer(peer, id);
-            self.replication.on_synced(peer, id);
-        } else if self.keeps_apart(id) {
+        if self.keeps_apart(id) {
             self.hold(peer, id);
         } else {
             self.tell_table(id);

@@ -32,8 +32,6 @@ pub struct MemoryUse {
     pub used: u64,
     /// Bytes from which on the node refuses writes.
     pub limit: u64,
-    /// False if a peer may not understand [`SyncBody::Full`](crate::SyncBody::Full).
-    pub may_hold: bool,
 }
 
 impl MemoryUse {
@@ -338,7 +336,7 @@ mod tests {
         replica.merge(b"k", &[], Some(old.as_ref()), false);
         let found = ChunkKey { key: (*b"k").into(), others: Vec::new(), entries: [new].into() };
         let seen = [(origin, 2)].into_iter().collect();
-        let memory = MemoryUse { used: 1_000, limit: 1_000, may_hold: true };
+        let memory = MemoryUse { used: 1_000, limit: 1_000 };
         for is_reclaimed in [false, true] {
             let mut chunk = Chunk { keys: vec![found.clone()], ..Chunk::default() };
             chunk.reclaimed.extend(is_reclaimed.then(|| (origin, [1].into_iter().collect())));

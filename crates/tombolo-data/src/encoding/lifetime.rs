@@ -117,29 +117,16 @@ impl Lifetime {
         if self.deadline <= now { floor.max(self.deadline) } else { floor }
     }
 
-    /// Returns true for the result of [`Lifetime::ended`].
-    pub fn has_ended(self) -> bool {
-        self.floor > self.version
-    }
-
     /// The lifetime after a command at `now` that sets or clears the deadline. Hidden members stay
     /// hidden, even if the new deadline is later.
     pub fn renewed(self, now: Millis, deadline: Option<Millis>) -> Lifetime {
         let deadline = deadline.unwrap_or(Lifetime::NEVER);
         // Another node may repeat this lifetime meanwhile, so the new one must not rank below it.
         let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
-        // A version stays before its deadline, or `has_ended` would miss the end.
+        // A version stays before its deadline.
         let is_near = least <= now.0.saturating_add(MAX_LEAD) && least < deadline.0;
         let version = if is_near { now.max(Millis(least)) } else { now };
         Lifetime { version, deadline, floor: self.cutoff(now) }
-    }
-
-    /// The lifetime after its deadline has passed. The version is kept, so that a renewal made on
-    /// another island before the deadline still wins.
-    pub fn ended(self) -> Lifetime {
-        debug_assert!(self.expires().is_some(), "only a deadline ends a collection");
-        let floor = self.floor.max(self.deadline);
-        Lifetime { deadline: Lifetime::NEVER, floor, ..self }
     }
 }
 
@@ -156,10 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_in_time_wins_over_the_end() {
+    fn a_renewal_in_time_wins_and_hides_nothing() {
         let first = Lifetime::default().renewed(Millis(10), Some(Millis(60)));
         let renewed = first.renewed(Millis(50), Some(Millis(3_000)));
-        assert!(renewed > first.ended() && first.ended() > first);
+        assert!(renewed > first);
         assert_eq!(renewed.cutoff(Millis(100)), Millis(0));
     }
 

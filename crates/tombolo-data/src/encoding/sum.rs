@@ -23,8 +23,27 @@ const HALF: u128 = 10_u128.pow(18);
 pub struct Total {
     /// Sum of the exact increments.
     pub exact: Decimal,
-    /// Sum of the others: those beyond the range of a [`Decimal`], and fractions at level 15.
+    /// Sum of the others: those beyond the range of a [`Decimal`].
     pub part: f64,
+}
+
+impl Total {
+    /// Returns the increment that leads from the digits `before` to `after`. `None` if they are
+    /// too far apart.
+    pub(crate) fn step_between(before: Option<&[u8]>, after: &str) -> Option<Total> {
+        let both = [before.unwrap_or(b"0"), after.as_bytes()];
+        // Readers limit an integer to 64 bits.
+        let exact = both.map(|it| Decimal::parse(it).filter(|it| i64::try_from(it.whole).is_ok()));
+        Total::exact_step(exact).or_else(|| {
+            let [before, after] = both.map(|it| str::from_utf8(it).ok()?.parse::<f64>().ok());
+            Some(after? - before?).filter(|by| by.is_finite()).map(Total::from)
+        })
+    }
+
+    /// Returns the exact increment from one number to another. `None` if one of them is missing.
+    pub(crate) fn exact_step([before, after]: [Option<Decimal>; 2]) -> Option<Total> {
+        Some(Total { exact: after? - before?, part: 0.0 })
+    }
 }
 
 impl From<i64> for Total {
@@ -367,7 +386,7 @@ fn read(bytes: [u8; 32]) -> Versioned {
     Versioned { version: number(version), total }
 }
 
-/// Splits the value of a record into the encoding of level 15, and the fractions of its totals. A
+/// Splits the value of a record into its fixed-size part, and the fractions of its totals. A
 /// value with fractions ends with their number, so its length is odd.
 #[inline]
 fn split_fractions(value: &[u8]) -> Option<(&[u8], &[[u8; 16]])> {
@@ -394,8 +413,6 @@ fn write(value: Versioned, bytes: &mut Bytes<'_>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    include!("../../frozen/check.rs");
 
     const ONE: Total = Total { exact: Decimal { whole: 1, fraction: 0 }, part: 0.0 };
 
@@ -444,15 +461,5 @@ mod tests {
     fn the_name_of_a_sum_tells_its_writer() {
         let name = Sum::name(b"field", 6, Incarnation(7), 8);
         assert_eq!(Sum::writer(&name), Incarnation(7));
-    }
-
-    #[test]
-    fn sums_with_fractions_are_frozen() {
-        let total = Total { exact: Decimal::parse(b"-4.0625").unwrap(), part: 0.5 };
-        let sum = Sum::default().increased(total, 3, 3);
-        let reopened = sum.reset().increased(total, 4, 3);
-        assert_frozen("sum", &sum.to_bytes());
-        assert_frozen("sum-reopened", &reopened.to_bytes());
-        assert_frozen("sum-folded", &reopened.sealed(2).folded(total).to_bytes());
     }
 }

@@ -561,7 +561,7 @@ fn touch(
     let Some(part) = PartKey::parse(record) else { return };
     let known = touched.find(part.key).unwrap_or_else(|| touched.push(part.key));
     let (_, touched) = touched.get_mut(known);
-    let follows_another = |lifetime: Lifetime| lifetime.floor > Millis(0) && !lifetime.has_ended();
+    let follows_another = |lifetime: Lifetime| lifetime.floor > Millis(0);
     touched.has_shrunk |= write.kind == Kind::Delete
         || part.role == Role::Cleared
         || part.is_reset(&write.value)

@@ -94,7 +94,6 @@ impl Key {
 impl Director {
     /// Returns false if the cluster has no place for the absence now.
     pub(super) async fn idle_absence(&mut self) -> bool {
-        self.upgrade().await;
         self.calm_down().await;
         let mut others = self.cluster.members();
         let idle = others.remove(chance::within(0..others.len() as u64) as usize);

@@ -111,11 +111,6 @@ impl Director {
             director.check_whole().await
         })
         .await;
-        if std::mem::take(&mut self.is_finishing) {
-            // The leader logs the strict tables a moment after the level has reached it.
-            sleep(seconds(2)).await;
-            self.is_old = false;
-        }
         self.was_whole = now();
         let doubt = self.breaks.checked_sub(2).map_or(0, |more| 60.min(2 << more.min(5)));
         self.cluster.begin_whole(self.clocks_settle.max(now() + seconds(doubt)));
@@ -194,10 +189,8 @@ impl Director {
             self.check_side(node).await;
             self.check_lone_node(node).await;
         }
-        // At the level before, a strict table waits for its cluster like all others.
         let waiting = probed.iter().filter(|(node, served, _)| {
-            (self.is_old || self.awaits_users(node, served, asked))
-                && self.is_starting(node, served)
+            self.awaits_users(node, served, asked) && self.is_starting(node, served)
                 || distrusts_its_disk(node, served)
         });
         let waits = |node: &Node| waiting.clone().any(|(it, ..)| it.name() == node.name());

@@ -18,20 +18,6 @@ use tombolo_world::now;
 /// Largest number of members.
 const MOST: usize = 7;
 
-/// Gives a node the data directory of a cluster that the release before has begun.
-pub(super) fn make_old(node: &Node) {
-    let disk = node.machine.disk.drive.lock().clone().mount(|_, _| Ok(()));
-    let dir = Path::new(DATA_DIR);
-    let write = || {
-        disk.create_dir(dir, 0o700)?;
-        let mut file = disk.create(&dir.join("level"))?;
-        file.write_all(b"15\n")?;
-        file.sync()?;
-        disk.sync_dir(dir).and_then(|()| disk.sync_dir(Path::new("/")))
-    };
-    write().expect("the disk is new");
-}
-
 /// Ends a node, and gives it an empty disk. It stays down until the result is mended.
 pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
     let down = end(how, vec![node]).await;
@@ -43,29 +29,6 @@ pub(super) async fn swap_disk(node: &'static Node, how: Action) -> Fault {
 }
 
 impl Director {
-    /// Asks a node to finish the upgrade. Faults may last meanwhile.
-    pub(super) async fn finish_upgrade(&mut self) -> bool {
-        let node = self.cluster.any_member();
-        let finish = "POST /api/v1/upgrade/finish";
-        let is_done = self.is_old && client::http(self.cluster, node, finish, &[]).await.is_ok();
-        if is_done {
-            tell_of(&[node], "the upgrade is finished");
-            self.is_finishing = true;
-        }
-        is_done
-    }
-
-    /// Brings all nodes to the new level, unless they have it.
-    pub(super) async fn upgrade(&mut self) {
-        if self.is_old {
-            self.mend_all().await;
-            if !self.finish_upgrade().await && self.is_old {
-                fail(Promise::Serves, "a whole cluster cannot finish its upgrade");
-            }
-            self.wait_until_whole().await;
-        }
-    }
-
     /// Mends all faults, and returns a node whose disk the cluster can spare.
     async fn spare_disk(&mut self) -> Option<&'static Node> {
         self.mend_all().await;

@@ -35,10 +35,6 @@ struct Director {
     voters: Vec<String>,
     /// The nodes that are gone for good, and not forgotten yet.
     gone: Vec<&'static Node>,
-    /// True until the upgrade of a cluster that has begun at the level before is finished.
-    is_old: bool,
-    /// True once a node has finished that upgrade. The others know it when the cluster is whole.
-    is_finishing: bool,
     /// The most times that a link may have broken. From two on, writers do not wait for the peer
     /// for a while, although the cluster is whole (`docs/failures.md`).
     breaks: u32,
@@ -67,10 +63,7 @@ pub fn play(seed: u64) -> ! {
 async fn found(plan: Plan, outside: &'static Process) -> Director {
     let cluster = Cluster::new(plan, outside);
     for number in 0..cluster.plan.nodes {
-        let node = cluster.add(number < cluster.plan.disks).await;
-        if cluster.plan.is_old && node.has_disk {
-            lifecycle::make_old(node);
-        }
+        cluster.add(number < cluster.plan.disks).await;
     }
     spawn_local(cluster.supervise());
     Director {
@@ -78,8 +71,6 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
         faults: Vec::new(),
         voters: Vec::new(),
         gone: Vec::new(),
-        is_old: cluster.plan.is_old,
-        is_finishing: false,
         breaks: 0,
         was_whole: Duration::ZERO,
         clocks_settle: Duration::ZERO,
@@ -90,7 +81,7 @@ async fn found(plan: Plan, outside: &'static Process) -> Director {
 
 async fn direct(mut director: Director) {
     let cluster = director.cluster;
-    if cluster.plan.nodes >= 3 && !director.is_old && percent(10) {
+    if cluster.plan.nodes >= 3 && percent(10) {
         director.found_alone().await;
     }
     director.create_databases().await;
@@ -115,7 +106,6 @@ async fn direct(mut director: Director) {
         sleep(chance::millis(0..one_of([50, 1_000, 3_000, 8_000]))).await;
         director.step().await;
     }
-    director.upgrade().await;
     if percent(if cluster.plan.disks < cluster.plan.nodes { 60 } else { 5 }) {
         director.restart_one_voter().await;
     }
@@ -145,12 +135,7 @@ impl Director {
             return self.mend(fault).await;
         }
         let action = *chance::pick(&self.cluster.plan.actions).expect("a plan has actions");
-        // The level before has weaker promises about these.
-        if matches!(action, Action::ChangeTables | Action::Restore | Action::RemoveNode) {
-            self.upgrade().await;
-        }
         let is_done = match action {
-            Action::FinishUpgrade => self.finish_upgrade().await,
             Action::MoveCluster => self.move_cluster().await,
             Action::Failovers if percent(25) => self.freeze_leader().await.is_ok(),
             Action::Failovers => self.fail_over().await,

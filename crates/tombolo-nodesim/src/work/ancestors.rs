@@ -56,8 +56,8 @@ impl Program {
 
 /// Has one program after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster, program: Program) {
-    // Level 15 has no leases and no Lua policy, and a jump of the clocks ends leases early.
-    let takes_part = !cluster.plan.is_old && !cluster.plan.has_clock_jumps() && percent(40);
+    // A jump of the clocks ends leases early.
+    let takes_part = !cluster.plan.has_clock_jumps() && percent(40);
     let (rooms, write, find) = one_of(PRESENCE);
     let table = match program {
         Program::Presence => rooms,

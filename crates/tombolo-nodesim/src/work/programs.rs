@@ -42,8 +42,8 @@ struct Run {
 
 /// Has one program after the other, until the run is over.
 pub async fn programs(cluster: &'static Cluster) {
-    // Level 15 has weaker promises, and a jump of the clocks ends keys and tickets early.
-    let is_judged = !cluster.plan.is_old && !cluster.plan.has_clock_jumps();
+    // A jump of the clocks ends keys and tickets early.
+    let is_judged = !cluster.plan.has_clock_jumps();
     // Notifications change the writes of all clients, so most runs stay without them.
     let notifies = percent(40);
     while !cluster.is_over.get() {

@@ -1,7 +1,7 @@
 //! The log as it is on disk: a head, and segments that hold one frame for each batch.
 //!
 //! ```text
-//! log           "tombolo log 1\n", Head, u64 checksum of both
+//! log           "tombolo log 2\n", Head, u64 checksum of both
 //! log-00000000  frames, then zeros up to the size that the head names
 //! frame         u64 frame length, u64 checksum of the body, u64 checksum of the header, body
 //! body          Marks, end of the log, number of entries, the entries, zeros to a multiple of 512

@@ -15,8 +15,6 @@ pub(super) enum Trailer {
     Long,
     /// The call has failed with this error.
     Failed(String),
-    /// As `Done`, and the first command waits with this rank.
-    Waiting(Vec<usize>, Notes, u64),
     /// The call has to wait for other clients.
     Behind,
 }
@@ -59,15 +57,11 @@ impl<'a> Answer<'a> {
         let (rest, length) = bytes.split_last_chunk().ok_or_else(damaged)?;
         let start = (rest.len() as u64).checked_sub(u64::from_le_bytes(*length));
         let (rest, trailer) = rest.split_at(start.ok_or_else(damaged)? as usize);
-        let done = |lengths: Vec<usize>, notes| {
-            let total = lengths.iter().try_fold(0, |sum: usize, it| sum.checked_add(*it));
-            total.filter(|total| *total == rest.len()).ok_or_else(damaged)?;
-            Ok(Answer { replies: Replies { rest, lengths: lengths.into_iter() }, notes })
-        };
         match postcard::from_bytes(trailer).map_err(|_| damaged())? {
-            Trailer::Done(lengths, notes) => done(lengths, notes),
-            Trailer::Waiting(lengths, notes, rank) => {
-                done(lengths, Notes { rank: Some(rank), ..notes })
+            Trailer::Done(lengths, notes) => {
+                let total = lengths.iter().try_fold(0, |sum: usize, it| sum.checked_add(*it));
+                total.filter(|total| *total == rest.len()).ok_or_else(damaged)?;
+                Ok(Answer { replies: Replies { rest, lengths: lengths.into_iter() }, notes })
             }
             Trailer::Behind => Err(Failure::Behind),
             Trailer::Elsewhere(number) => Err(Failure::Elsewhere(number)),

@@ -79,10 +79,7 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &Host<'_>, call: &[u8]) ->
     let Serving { executor, reply, lengths, .. } = serving;
     drop(executor);
     match stopped.err().flatten().filter(|_| lengths.is_empty()) {
-        None => match notes.rank {
-            Some(rank) => Trailer::Waiting(lengths, notes, rank).append_to(reply.into_bytes()),
-            None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
-        },
+        None => Trailer::Done(lengths, notes).append_to(reply.into_bytes()),
         Some(Failure::Behind) => Trailer::Behind.append_to(Vec::new()),
         Some(Failure::Elsewhere(number)) => Trailer::Elsewhere(number).append_to(Vec::new()),
         Some(Failure::Long) => Trailer::Long.append_to(Vec::new()),
@@ -191,88 +188,5 @@ impl Serving<'_> {
         })?;
         lengths.push(reply.len() - start);
         Ok(executed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::execute::header::Source;
-    use crate::execute::notes::{Called, Message, Refusal};
-    use crate::execute::{Announces, Errand, Manners, Ticket, Yields};
-    use crate::protocol::Protocol;
-    use std::time::Duration;
-
-    include!("../../frozen/check.rs");
-
-    const TICKET: Ticket = Ticket { rank: Some(4), node: 5, id: 6 };
-
-    #[test]
-    fn calls_and_their_answers_are_frozen() {
-        let header = Header {
-            protocol: Protocol::Resp3,
-            rights: b"rights",
-            user: "ada".into(),
-            notes_reads: true,
-            here: Some(1),
-            selected: Some(2),
-            shown: 3,
-            max_reply: 4,
-            time_limit: Some(Duration::from_millis(1_500)),
-            execs: vec![5..6, 7..8],
-            sources: vec![Source { name: b"name", text: b"text", only_reads: true }],
-            ..Header::default()
-        };
-        assert_frozen("redis-call", Call::new(&header).bytes());
-        let notes = Notes {
-            hits: 1,
-            misses: 2,
-            refused: vec![Refusal { reason: "key".into(), object: vec![3], is_of_script: true }],
-            called: vec![Called { database: Some(4), words: vec![vec![5]] }],
-            ran: vec![("get".into(), 6)],
-            read: vec![vec![7]],
-            messages: vec![Message { is_shard: true, channel: vec![8], payload: vec![9] }],
-            rank: None,
-        };
-        let done = Trailer::Done(vec![5], notes);
-        for trailer in [done, Trailer::Elsewhere(1), Trailer::Long, Trailer::Failed("no".into())] {
-            assert_frozen("redis-answer", &trailer.append_to(b"+OK\r\n".to_vec()));
-        }
-    }
-
-    #[test]
-    fn manners_and_their_answers_are_frozen() {
-        for (announces, yields) in [
-            (Announces::Effects, Yields::ToAll),
-            (Announces::Commands, Yields::ToNobody),
-            (Announces::Move, Yields::ToMoves),
-            (Announces::Copy, Yields::ToAll),
-            (Announces::Nothing, Yields::ToAll),
-        ] {
-            let manners = Manners {
-                announces,
-                unwanted: Manners::bit_of(b'g'),
-                yields,
-                table: Manners::number_of("carts"),
-                user: 3,
-                ticket: Some(TICKET),
-            };
-            let header = Header { manners, max_reply: 7, ..Header::default() };
-            assert_frozen(&format!("redis-manners-{announces:?}"), Call::new(&header).bytes());
-        }
-        let waiting = Trailer::Waiting(vec![5], Notes::default(), 6);
-        assert_frozen("redis-answer-waiting", &waiting.append_to(b"+OK\r\n".to_vec()));
-        assert_frozen("redis-answer-behind", &Trailer::Behind.append_to(Vec::new()));
-    }
-
-    #[test]
-    fn errands_are_frozen() {
-        let errands = [
-            Errand::Renew { table: 1, ticket: TICKET, keys: vec![vec![2]], line: vec![3] },
-            Errand::Hold { table: 1, ticket: TICKET, key: vec![2] },
-            Errand::Leave(1),
-        ];
-        assert_frozen(Errand::PROCEDURE, &errands.map(|errand| errand.encode()).concat());
-        assert_frozen("redis-errand-busy", Errand::BUSY);
     }
 }

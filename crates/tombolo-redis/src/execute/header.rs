@@ -36,32 +36,19 @@ pub struct Header<'a> {
     /// The scripts and libraries that the commands name.
     #[serde(borrow)]
     pub sources: Vec<Source<'a>>,
-    /// The conduct of the writes towards other clients. At level 15 it must be the default.
-    #[serde(skip)]
+    /// The conduct of the writes towards other clients.
     pub manners: Manners,
 }
-
-/// The first byte of a call with manners. The header of level 15 follows them, and never begins so.
-const WITH_MANNERS: u8 = 16;
 
 impl<'a> Header<'a> {
     /// Encodes the header at the end of `bytes`.
     pub(super) fn encode(&self, bytes: Vec<u8>) -> Vec<u8> {
-        let encoded = match self.manners == Manners::default() {
-            true => postcard::to_extend(self, bytes),
-            false => postcard::to_extend(&(WITH_MANNERS, self.manners, self), bytes),
-        };
-        encoded.expect("a vector takes any bytes")
+        postcard::to_extend(self, bytes).expect("a vector takes any bytes")
     }
 
     /// Decodes the header of a call, and returns the rest of the call too.
     pub(super) fn decode(call: &'a [u8]) -> Option<(Header<'a>, &'a [u8])> {
-        let (manners, call) = match call {
-            [WITH_MANNERS, rest @ ..] => postcard::take_from_bytes(rest).ok()?,
-            _ => (Manners::default(), call),
-        };
-        let (header, commands) = postcard::take_from_bytes(call).ok()?;
-        Some((Header { manners, ..header }, commands))
+        postcard::take_from_bytes(call).ok()
     }
 
     /// Returns the header for a call whose commands are all those of one EXEC.

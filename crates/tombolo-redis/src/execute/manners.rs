@@ -1,4 +1,4 @@
-//! The conduct of a client's writes towards other clients. Level 15 of the protocol has none.
+//! The conduct of a client's writes towards other clients.
 
 use serde::{Deserialize, Serialize};
 use tombolo_data::Transaction;

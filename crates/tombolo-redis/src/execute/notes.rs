@@ -23,7 +23,6 @@ pub struct Notes {
     /// writes before them.
     pub messages: Vec<Message>,
     /// The rank with which the first command waits, if it has a ticket and has found nothing.
-    #[serde(skip)]
     pub rank: Option<u64>,
 }
 

@@ -7,8 +7,6 @@ use tombolo_redis::{Portions, protocol::Reply, spec::REMOVES};
 
 use crate::support::{Database, TABLE, command, paragraphs, plain, show, spec_of};
 
-include!("../../frozen/check.rs");
-
 #[test]
 fn every_command_that_only_removes_says_so_and_passes_beyond_the_limit() {
     let mut only_shrinks = BTreeMap::new();
@@ -72,15 +70,4 @@ fn a_removal_in_portions_has_the_result_of_the_whole_one() {
         }
     }
     assert_eq!(untried, ["flushdb"].into(), "the server divides a flush");
-}
-
-#[test]
-fn the_call_of_a_portion_and_its_answer_are_frozen() {
-    let mut database = Database::new();
-    database.run("rpush k a b");
-    let portions = Portions::new(command("ltrim k 0 0").args());
-    let call = portions.next_call().unwrap();
-    assert_frozen(Portions::PROCEDURE, call);
-    let answer = database.transact(|at| Portions::serve(at, &TABLE, call));
-    assert_frozen("redis-portion-answer", &answer);
 }

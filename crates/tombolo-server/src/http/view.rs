@@ -56,7 +56,6 @@ pub struct RestoreView {
     /// Members that were down, and get the data when they return.
     pub down: Vec<String>,
     /// True if the cluster keeps its own users, whichever the backup has.
-    #[serde(default)]
     pub users_kept: bool,
 }
 

@@ -13,7 +13,6 @@ use super::own_tables::{own_table, save};
 use super::shared::Shared;
 use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
 use crate::declare::{PATIENCE, declare};
-use crate::level15::{self, is_for_the_log};
 use crate::operate::{OperationError, check_not_strict};
 use crate::strict;
 
@@ -38,7 +37,7 @@ impl Shared {
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         let deadline = Instant::now() + PATIENCE;
         let consistency = self.settings.consistency_of(number);
-        let is_logged = is_for_the_log(&self.node, consistency);
+        let is_logged = consistency == Consistency::Strict;
         let mut name = loop {
             let name = self.table_name(number);
             let known = match self.node.raw_table(&name) {
@@ -87,7 +86,7 @@ impl Shared {
     /// Returns true if another node could still serve another table under this number.
     fn lacks_logged_number(&self, table: &RawTable, number: u8) -> bool {
         let admin = self.node.admin();
-        admin.needs_logged_number(table)
+        table.is_strict()
             && number > 0
             && admin.strict_table_of(number).is_none()
             && !admin.is_kept_strict(number)
@@ -117,7 +116,7 @@ impl Shared {
             let text = "ERR the server's own tables have no number; SELECT them by name";
             return Err(Failure::other(text));
         }
-        if index.is_some() && is_for_the_log(node, declaration.consistency) {
+        if declaration.is_strict() {
             return Ok(strict::create(node, name, &declaration, index).await?);
         }
         let is_fixed = |number| self.is_fixed(number);
@@ -125,19 +124,17 @@ impl Shared {
             return Ok(strict::create_of_any_level(node, name, declaration, is_fixed).await?);
         };
         strict::check_name(node, name, &declaration, is_fixed)?;
-        self.check_fixed(index, declaration.is_strict())?;
+        self.check_fixed(index, false)?;
         strict::check_free(node, index, name)?;
         check_not_strict(node, index)?;
         // Any node may create a strict table under such a number, and asks nobody.
-        let is_contested = is_for_the_log(node, self.settings.consistency_of(index));
+        let is_contested = self.is_fixed(index);
         let _reserved =
             if is_contested { Some(strict::reserve(node, index, name).await?) } else { None };
-        let table = declare(node, name, declaration, PATIENCE).await.map_err(failure::of_create)?;
-        level15::check_number(node, &table, index)?;
+        declare(node, name, declaration, PATIENCE).await.map_err(failure::of_create)?;
         self.give_number(index, name).await?;
         // A strict table may have got the number meanwhile.
-        strict::check_free(node, index, name)?;
-        Ok(level15::confirm_creation(&table).await?)
+        Ok(strict::check_free(node, index, name)?)
     }
 
     /// Returns true if the settings keep a number for strict tables.

@@ -193,8 +193,6 @@ mod tests {
     use super::*;
     use crate::resp::commands::{TABLE, row::with_args};
 
-    include!("../../frozen/check.rs");
-
     #[test]
     fn locks_and_queues_are_told_from_caches_and_rate_limiters() {
         let uses = Uses::new(&TABLE);
@@ -243,16 +241,5 @@ mod tests {
         }
         uses.end_second();
         assert!(risks(&node).is_empty());
-    }
-
-    #[tokio::test]
-    async fn the_topics_of_uses_are_frozen() {
-        let any_port = "127.0.0.1:0".parse().unwrap();
-        let node = Node::builder().name("n1").listen(any_port).start().await.unwrap();
-        let uses = Uses::new(&TABLE);
-        uses.report(&node, "jobs", Use::Locks);
-        uses.report(&node, "jobs", Use::Queues);
-        let topics: String = lock(&uses.seen).keys().map(String::as_str).collect();
-        assert_frozen("topics-of-uses", topics.as_bytes());
     }
 }

@@ -278,10 +278,7 @@ impl<'a> Members<'a> {
             });
             let Total { exact, part } = total;
             let mut value = Bytes::joined(&exact.whole.to_be_bytes(), &part.to_be_bytes());
-            // Level 15 has no fractions, and must get the same fingerprints.
-            if exact.fraction > 0 {
-                value.extend(&exact.fraction.to_be_bytes());
-            }
+            value.extend(&exact.fraction.to_be_bytes());
             let whole = newest.map(|newest| EntryRef { value: Some(&value), ..newest });
             return whole.map_or(0, |whole| share(self.of, &[], &whole));
         }

@@ -23,7 +23,6 @@ const LASTING: Step = |at| at.hash_mut(b"k")?.add(b"other", 1).map(drop);
 /// steps `before`, and gets `next` while more expiries are due than one step tells.
 fn story(before: &[Step], next: Step) -> String {
     let mut database = Database::new(&Declaration::database(Consistency::Eventual));
-    database.keyspace.set_level(16, false);
     database.table.watch();
     database.table.tell_expiries(START, Announcement::RECORD);
     let crowd = |at: &mut Transaction<'_>| {

@@ -279,7 +279,7 @@ fn with_peer() -> (Database, Peer) {
 }
 
 #[test]
-fn siblings_that_the_last_release_orders_otherwise_are_resolved_after_the_upgrade() {
+fn the_newest_sibling_wins_although_an_older_one_has_a_later_epoch() {
     let (mut own, mut peer) = with_peer();
     let add = |at: &mut Transaction<'_>| at.set_mut(b"set")?.insert(b"a").map(drop);
     let before = Declaration::database(Consistency::Eventual);
@@ -294,11 +294,8 @@ fn siblings_that_the_last_release_orders_otherwise_are_resolved_after_the_upgrad
     let conflict = peer.0.table.resolvable(DEADLINE, 9).pop().unwrap();
     let newest = conflict.siblings.last().unwrap();
     assert_eq!(newest.stamp.millis(), DEADLINE);
-    for (level, conflicts) in [(15, 1), (16, 0)] {
-        peer.0.keyspace.set_level(level, false);
-        peer.0.at(DEADLINE).resolve(&conflict, Resolved::Keep(newest));
-        assert_eq!(peer.0.table.sibling_keys(), conflicts);
-    }
+    peer.0.at(DEADLINE).resolve(&conflict, Resolved::Keep(newest));
+    assert_eq!(peer.0.table.sibling_keys(), 0);
 }
 
 #[test]

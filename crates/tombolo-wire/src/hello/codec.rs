@@ -9,6 +9,7 @@ use crate::frame::{MAX_HELLO_FRAME, framed, split};
 use crate::parts::{read_members, read_name, read_start, write_members, write_names, write_node};
 use crate::read::{Read, Reader};
 use crate::write::{self, Tags};
+use std::ops::RangeInclusive;
 use tombolo_core::{Millis, NodeId};
 
 // Kinds of frames.
@@ -75,13 +76,13 @@ pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
 
 /// Decodes a frame of the handshake, beginning with its kind.
 ///
-/// A hello or a welcome at a level that this release lacks is refused for that reason, whatever its
-/// other content.
-pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
+/// `speaks` has the protocol versions of this node. A hello or a welcome in any other version is
+/// refused for that reason, whatever its other content.
+pub fn decode_handshake(frame: &[u8], speaks: &RangeInclusive<u16>) -> Result<Handshake, Refusal> {
     let mut reader = Reader::new("unknown handshake", frame);
     let message = match reader.u8("kind")? {
-        HELLO => Handshake::Hello(read_hello(reader.rename("hello"))?),
-        WELCOME => Handshake::Welcome(read_welcome(reader.rename("welcome"))?),
+        HELLO => Handshake::Hello(read_hello(reader.rename("hello"), speaks)?),
+        WELCOME => Handshake::Welcome(read_welcome(reader.rename("welcome"), speaks)?),
         PROVE => Handshake::Prove {
             proofs: read_few(reader.rename("prove"), "proofs", |reader| reader.array("proof"))?,
         },
@@ -97,8 +98,8 @@ pub fn decode_handshake(frame: &[u8]) -> Result<Handshake, Refusal> {
 }
 
 /// Reads the version, which comes first: the remaining fields may differ in another version.
-fn read_protocol(reader: &mut Reader<'_>) -> Result<u16, Refusal> {
-    check_level(reader.u16("protocol")?)
+fn read_protocol(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
+    check_level(reader.u16("protocol")?, speaks)
 }
 
 pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
@@ -116,9 +117,9 @@ pub(super) fn write_hello(out: &mut Vec<u8>, hello: &Hello) {
     write::bytes(out, &hello.more);
 }
 
-fn read_hello(reader: &mut Reader<'_>) -> Result<Hello, Refusal> {
+fn read_hello(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<Hello, Refusal> {
     Ok(Hello {
-        protocol: read_protocol(reader)?,
+        protocol: read_protocol(reader, speaks)?,
         speaks: reader.u16("lowest")?..=reader.u16("highest")?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,
@@ -145,9 +146,9 @@ pub(super) fn write_welcome(out: &mut Vec<u8>, welcome: &Welcome) {
     write::bytes(out, &welcome.more);
 }
 
-fn read_welcome(reader: &mut Reader<'_>) -> Result<Welcome, Refusal> {
+fn read_welcome(reader: &mut Reader<'_>, speaks: &RangeInclusive<u16>) -> Result<Welcome, Refusal> {
     Ok(Welcome {
-        protocol: read_protocol(reader)?,
+        protocol: read_protocol(reader, speaks)?,
         speaks: reader.u16("lowest")?..=reader.u16("highest")?,
         clusters: read_names(reader, "clusters")?,
         id: read_id(reader)?,

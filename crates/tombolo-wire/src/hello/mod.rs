@@ -41,7 +41,7 @@ mod refusal;
 
 pub use codec::{decode_handshake, encode_handshake, encode_opening, split_opening};
 pub use proof::{Proof, Role, Secret, proof, prove, recognise};
-pub use refusal::Refusal;
+pub use refusal::{FIRST_UPGRADABLE_PROTOCOL, MOVE_DATA_BY_BACKUP, Refusal};
 
 pub use crate::parts::MAX_NAME;
 
@@ -52,10 +52,11 @@ use tombolo_core::{Member, Millis, NodeId};
 pub const MAGIC: [u8; 4] = *b"TMBL";
 
 /// Highest version of the protocol between nodes that this release speaks.
-pub const PROTOCOL: u16 = 16;
+pub const PROTOCOL: u16 = 17;
 
-/// Lowest version that this release speaks: the highest of the release before, if there is one.
-pub const OLDEST_PROTOCOL: u16 = 15;
+/// Lowest version that this release speaks. From the release after 0.4.0 on, this is the highest
+/// version of the previous release, so that the two can run in one cluster.
+pub const OLDEST_PROTOCOL: u16 = 17;
 
 /// All versions that this release speaks. It reads each of them, and writes the cluster's level.
 pub const PROTOCOLS: RangeInclusive<u16> = OLDEST_PROTOCOL..=PROTOCOL;
@@ -109,8 +110,8 @@ pub struct Hello {
     pub encrypts: bool,
     /// Current time by the dialer's clock.
     pub clock: Millis,
-    /// Fields beyond those of level 15. A release skips those that it does not know, but the proofs
-    /// cover them.
+    /// Settings of the sender, which the caller encodes. A later release may append fields here
+    /// without a new protocol version. The proofs cover these bytes too.
     pub more: Vec<u8>,
 }
 
@@ -133,8 +134,8 @@ pub struct Welcome {
     pub encrypts: bool,
     /// Current time by the acceptor's clock.
     pub clock: Millis,
-    /// Fields beyond those of level 15. A release skips those that it does not know, but the proofs
-    /// cover them.
+    /// Settings of the sender, which the caller encodes. A later release may append fields here
+    /// without a new protocol version. The proofs cover these bytes too.
     pub more: Vec<u8>,
 }
 
@@ -175,6 +176,8 @@ pub enum Handshake {
 pub struct Identity {
     /// The version of the protocol that the node writes.
     pub level: u16,
+    /// The versions that the node's release speaks. They include `level`.
+    pub speaks: RangeInclusive<u16>,
     /// Cluster names that the node accepts, the preferred one first.
     pub clusters: Vec<String>,
     /// Name and start time of the process.
@@ -192,7 +195,7 @@ impl Identity {
     pub fn hello(&self, lane: Lane, link: u64, key: DialerKey, clock: Millis) -> Hello {
         Hello {
             protocol: self.level,
-            speaks: PROTOCOLS,
+            speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
@@ -209,7 +212,7 @@ impl Identity {
     pub fn welcome(&self, key: AcceptorKey, clock: Millis) -> Welcome {
         Welcome {
             protocol: self.level,
-            speaks: PROTOCOLS,
+            speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
@@ -224,21 +227,21 @@ impl Identity {
 /// Checks a dialer's hello: each node must speak the level of the other, and at least one cluster
 /// name must be shared.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
-    check_level(theirs.protocol)?;
+    check_level(theirs.protocol, &mine.speaks)?;
     check_range(mine.level, &theirs.speaks)?;
     check_cluster(mine, &theirs.clusters)
 }
 
 /// Checks an acceptor's welcome in the same way as [`check_hello`].
 pub fn check_welcome(mine: &Identity, theirs: &Welcome) -> Result<(), Refusal> {
-    check_level(theirs.protocol)?;
+    check_level(theirs.protocol, &mine.speaks)?;
     check_range(mine.level, &theirs.speaks)?;
     check_cluster(mine, &theirs.clusters)
 }
 
 /// Checks that this release speaks the level of another node.
-fn check_level(theirs: u16) -> Result<u16, Refusal> {
-    let ours = theirs.clamp(OLDEST_PROTOCOL, PROTOCOL);
+fn check_level(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
+    let ours = theirs.clamp(*speaks.start(), *speaks.end());
     if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
 }
 

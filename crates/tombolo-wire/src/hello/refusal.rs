@@ -3,6 +3,15 @@
 use crate::frame::FrameError;
 use crate::{DecodeError, MAX_HELLO_FRAME};
 
+/// The protocol version of 0.4.0, the first release from which a rolling upgrade is possible. The
+/// data of a cluster with a lower version can only be moved by a backup.
+pub const FIRST_UPGRADABLE_PROTOCOL: u16 = 17;
+
+/// The advice for a node or a data directory of a release before 0.4.0.
+pub const MOVE_DATA_BY_BACKUP: &str = "To move the data, run `tombolo backup tables.backup` with \
+    the old release while the old cluster is up. Then start a new cluster of this release with \
+    empty data directories, and run `tombolo restore tables.backup` with this release";
+
 /// The reason why a connection is refused. It is sent to the other side before the connection is
 /// closed, and both sides log it. So its text speaks of "the refusing node" and "the refused node",
 /// and says what to do. `ours` is always a value of the refusing node.
@@ -18,8 +27,8 @@ pub enum Refusal {
     /// other.
     #[error(
         "the protocol versions differ: the refusing node speaks {ours}, the refused node \
-         {theirs}; upgrade the node with the lower one, release by release, with `tombolo upgrade \
-         finish` after each"
+         {theirs}; {}",
+        protocol_advice(*.ours, *.theirs)
     )]
     Protocol {
         /// Version of the refusing node.
@@ -162,6 +171,19 @@ impl From<DecodeError> for Refusal {
         debug_assert!(what.len() <= super::MAX_NAME && super::MAX_NAME < MAX_HELLO_FRAME);
         Refusal::Garbled { what }
     }
+}
+
+/// Returns what an operator must do about two nodes whose protocol versions differ.
+fn protocol_advice(ours: u16, theirs: u16) -> String {
+    if ours.min(theirs) < FIRST_UPGRADABLE_PROTOCOL {
+        return format!(
+            "the node with the lower one runs Tombolo 0.3.0 or older, which cannot be upgraded \
+             node by node. {MOVE_DATA_BY_BACKUP}"
+        );
+    }
+    "upgrade the node with the lower one, release by release, with `tombolo upgrade finish` after \
+     each"
+        .to_owned()
 }
 
 /// Names in quotes, with commas between them.

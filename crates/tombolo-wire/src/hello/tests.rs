@@ -5,6 +5,7 @@ use super::*;
 fn identity(name: &str) -> Identity {
     Identity {
         level: PROTOCOL,
+        speaks: PROTOCOLS,
         more: Vec::new(),
         clusters: vec!["prod".to_owned()],
         id: NodeId { name: name.to_owned(), started: 1_000_000 },
@@ -213,7 +214,7 @@ fn another_protocol_is_refused_at_its_first_wrong_byte() {
     }
     let (frame, consumed) = split_opening(&opening).unwrap().unwrap();
     assert_eq!(consumed, opening.len());
-    assert_eq!(decode_handshake(frame), Ok(Handshake::Hello(hello())));
+    assert_eq!(decode_handshake(frame, &PROTOCOLS), Ok(Handshake::Hello(hello())));
 }
 
 #[test]
@@ -232,8 +233,8 @@ fn a_hello_of_another_version_is_refused_for_its_version_first() {
     encode_opening(&mut opening, &Handshake::Hello(Hello { protocol, ..hello() }));
     let frame = split_opening(&opening).unwrap().unwrap().0;
     let refusal = Refusal::Protocol { ours: PROTOCOL, theirs: 0x0102 };
-    assert_eq!(decode_handshake(frame), Err(refusal.clone()));
-    assert_eq!(decode_handshake(&frame[..3]), Err(refusal));
+    assert_eq!(decode_handshake(frame, &PROTOCOLS), Err(refusal.clone()));
+    assert_eq!(decode_handshake(&frame[..3], &PROTOCOLS), Err(refusal));
 }
 
 #[test]
@@ -243,7 +244,10 @@ fn a_name_that_could_write_to_a_terminal_is_refused() {
     encode_opening(&mut opening, &Handshake::Hello(Hello { id, ..hello() }));
     let frame = split_opening(&opening).unwrap().unwrap().0;
     let what = "cannot read a frame (hello): name: it has control characters";
-    assert_eq!(decode_handshake(frame), Err(Refusal::Garbled { what: what.to_owned() }));
+    assert_eq!(
+        decode_handshake(frame, &PROTOCOLS),
+        Err(Refusal::Garbled { what: what.to_owned() })
+    );
 }
 
 #[test]
@@ -253,5 +257,8 @@ fn an_invalid_hello_is_refused_with_the_name_of_the_field() {
     encode_opening(&mut opening, &Handshake::Hello(Hello { clusters, ..hello() }));
     let frame = split_opening(&opening).unwrap().unwrap().0;
     let what = "cannot read a frame (hello): clusters: it has 513 bytes, more than the 512 allowed";
-    assert_eq!(decode_handshake(frame), Err(Refusal::Garbled { what: what.to_owned() }));
+    assert_eq!(
+        decode_handshake(frame, &PROTOCOLS),
+        Err(Refusal::Garbled { what: what.to_owned() })
+    );
 }

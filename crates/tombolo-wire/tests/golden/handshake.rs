@@ -3,8 +3,8 @@
 use super::{MEMBER, assert_bytes, hex, member};
 use tombolo_core::{Incarnation, Millis};
 use tombolo_wire::hello::{
-    Handshake, Hello, Lane, OLDEST_PROTOCOL, Refusal, Welcome, decode_handshake, encode_handshake,
-    encode_opening, split_opening,
+    Handshake, Hello, Lane, OLDEST_PROTOCOL, PROTOCOLS, Refusal, Welcome, decode_handshake,
+    encode_handshake, encode_opening, split_opening,
 };
 use tombolo_wire::{Frame, MAX_FRAME, Release, Releases, decode_frame, encode_releases, split};
 
@@ -14,14 +14,14 @@ fn check_handshake(message: Handshake, golden: &str) {
     encode_handshake(&mut out, &message);
     assert_bytes(&out, golden);
     let frame = split(&out, MAX_FRAME).unwrap().unwrap().0;
-    assert_eq!(decode_handshake(frame), Ok(message));
+    assert_eq!(decode_handshake(frame, &PROTOCOLS), Ok(message));
 }
 
 #[test]
 fn hello_after_the_magic_bytes() {
     let hello = Handshake::Hello(Hello {
         protocol: OLDEST_PROTOCOL,
-        speaks: 14..=16,
+        speaks: 16..=18,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
         address: "h:1".to_owned(),
@@ -38,32 +38,27 @@ fn hello_after_the_magic_bytes() {
     assert_bytes(
         &out,
         &format!(
-            "544d424c 54000000 20 0f00 0e00 1000 02 04 70726f64 03 6f6c64 02 6e31 \
+            "544d424c 54000000 20 1100 1000 1200 02 04 70726f64 03 6f6c64 02 6e31 \
              0201000000000000 03 683a31 02 0700000000000000 {key} 01 0403000000000000 01 ab"
         ),
     );
     let frame = split_opening(&out).unwrap().unwrap().0;
-    assert_eq!(decode_handshake(frame), Ok(hello));
+    assert_eq!(decode_handshake(frame, &PROTOCOLS), Ok(hello));
 }
 
 #[test]
-fn a_hello_of_the_previous_version_is_refused_with_a_clear_text() {
+fn a_hello_with_the_layout_of_another_version_is_refused_for_its_version() {
     let frame = hex("20 0100 04 70726f64 02 6e31 0201000000000000 03 683a31 02 0700000000000000 \
          eeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeeee 0403000000000000");
-    let refusal = Refusal::Protocol { ours: 15, theirs: 1 };
-    assert_eq!(decode_handshake(&frame), Err(refusal.clone()));
-    assert_eq!(
-        refusal.to_string(),
-        "the protocol versions differ: the refusing node speaks 15, the refused node 1; upgrade \
-         the node with the lower one, release by release, with `tombolo upgrade finish` after each"
-    );
+    let refusal = Refusal::Protocol { ours: OLDEST_PROTOCOL, theirs: 1 };
+    assert_eq!(decode_handshake(&frame, &PROTOCOLS), Err(refusal));
 }
 
 #[test]
 fn welcome() {
     let welcome = Handshake::Welcome(Welcome {
         protocol: OLDEST_PROTOCOL,
-        speaks: 14..=16,
+        speaks: 16..=18,
         clusters: vec!["prod".to_owned(), "old".to_owned()],
         id: member().id,
         address: "h:1".to_owned(),
@@ -76,7 +71,7 @@ fn welcome() {
     check_handshake(
         welcome,
         &format!(
-            "5b000000 21 0f00 0e00 1000 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 \
+            "5b000000 21 1100 1000 1200 02 04 70726f64 03 6f6c64 02 6e31 0201000000000000 \
              03 683a31 {key} 01 0403000000000000 01 ab"
         ),
     );

@@ -1,7 +1,7 @@
 //! All decoders of what other nodes send, for random bytes. `fuzz/` runs the same code.
 
 use tombolo_core::{Ask, Declaration, Epochs, Incarnation, Message, Purpose, SyncBody};
-use tombolo_wire::hello::{decode_handshake, encode_handshake, split_opening};
+use tombolo_wire::hello::{PROTOCOLS, decode_handshake, encode_handshake, split_opening};
 use tombolo_wire::{
     Frame, MAX_FRAME, Ops, PACKET_HEAD, decode_frame, encode_dump_ask, encode_dump_part,
     encode_message, encode_op, encode_published, encode_subscribers, op_key, split,
@@ -73,7 +73,7 @@ pub fn decode_frames(frame: &[u8]) {
         }
         Err(error) => assert!(error.to_string().contains(error.field)),
     }
-    if let Ok(handshake) = decode_handshake(frame) {
+    if let Ok(handshake) = decode_handshake(frame, &PROTOCOLS) {
         let mut again = Vec::new();
         encode_handshake(&mut again, &handshake);
         assert_eq!(&again[4..], frame);

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tombolo_core::{
     Declaration, Dot, EntryRef, Epochs, Mark, Message, OpRef, Policy, Stamp, TableId, Versioned,
 };
-use tombolo_wire::hello::{Handshake, decode_handshake, encode_handshake};
+use tombolo_wire::hello::{Handshake, PROTOCOLS, decode_handshake, encode_handshake};
 use tombolo_wire::{
     DecodeError, Problem, Subscribers, decode_frame, encode_dump_ask, encode_dump_part,
     encode_message, encode_op, encode_published, encode_subscribers, op_key,
@@ -121,7 +121,7 @@ proptest! {
         decode_frames(part);
         if !reaches_to_the_end(part) {
             prop_assert!(decode_frame(part, SENDER, &mut Vec::new()).is_err());
-            prop_assert!(decode_handshake(part).is_err());
+            prop_assert!(decode_handshake(part, &PROTOCOLS).is_err());
         }
     }
 
@@ -142,7 +142,7 @@ proptest! {
         longer.resize(longer.len() + more, 0);
         if !reaches_to_the_end(&longer) {
             prop_assert!(decode_frame(&longer, SENDER, &mut Vec::new()).is_err());
-            prop_assert!(decode_handshake(&longer).is_err());
+            prop_assert!(decode_handshake(&longer, &PROTOCOLS).is_err());
         }
     }
 }
@@ -203,7 +203,7 @@ fn sets_with_empty_or_duplicate_parts_are_refused() {
     let done = |set: &[u8]| {
         let mut frame = b"\x05\0\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0\0\0\0\0".to_vec();
         frame.extend_from_slice(set);
-        frame.push(0);
+        frame.extend([0, 0]);
         frame
     };
     let part = |high: u8, bitmap: &[u8]| [&[high, 0, 0, 0], bitmap].concat();
@@ -315,7 +315,7 @@ fn a_table_with_too_many_alterations_is_refused() {
 #[test]
 fn an_invalid_part_of_a_sync_is_refused() {
     // A request for table 0 and session 0, with an empty version vector and a purpose.
-    let ask = |purpose: &[u8]| [b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\0\0", purpose].concat();
+    let ask = |purpose: &[u8]| [b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0", purpose].concat();
     let fill =
         |index: u32, of: u32| ask(&[&[2], &index.to_le_bytes()[..], &of.to_le_bytes()].concat());
     assert!(decode_frame(&fill(1, 2), SENDER, &mut Vec::new()).is_ok());
@@ -332,7 +332,7 @@ fn an_invalid_part_of_a_sync_is_refused() {
         assert_eq!((error.frame, error.field), ("sync ask", field));
         assert_eq!(error.problem, Problem::Unknown(value));
     }
-    assert_eq!(refusal_of(b"\x05\0\0\0\0\0\0\0\0\0\x01\0\x02").field, "rest");
+    assert_eq!(refusal_of(b"\x05\0\0\0\0\0\0\0\0\0\x01\0\0\x02").field, "rest");
 }
 
 #[test]
@@ -340,7 +340,7 @@ fn an_entry_with_unknown_flags_or_an_explicit_first_epoch_is_refused() {
     // A chunk with one key and one entry. The entry's flags and what they announce come last,
     // except for the number of requests.
     let chunk = |flags: &[u8]| {
-        let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\0\x01\0\0\x01";
+        let head = b"\x05\0\0\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\x01";
         [&head[..], &[0; 17], flags, &[0]].concat()
     };
     for good in [&[0][..], &[4], &[8, 1], &[12, 255]] {

@@ -6,7 +6,9 @@ use crate::strategies::{
 use proptest::prelude::*;
 use std::sync::Arc;
 use tombolo_core::{Dot, TableId};
-use tombolo_wire::hello::{decode_handshake, encode_handshake, encode_opening, split_opening};
+use tombolo_wire::hello::{
+    PROTOCOLS, decode_handshake, encode_handshake, encode_opening, split_opening,
+};
 use tombolo_wire::{
     Frame, MAX_FRAME, Subscribers, decode_frame, encode_dump_ask, encode_dump_part, encode_message,
     encode_op, encode_ping, encode_pong, encode_published, encode_subscribers, op_key, split,
@@ -68,13 +70,13 @@ proptest! {
     fn a_handshake_is_unchanged(handshake in handshake()) {
         let mut bytes = Vec::new();
         encode_handshake(&mut bytes, &handshake);
-        prop_assert_eq!(decode_handshake(only(&bytes)), Ok(handshake.clone()));
+        prop_assert_eq!(decode_handshake(only(&bytes), &PROTOCOLS), Ok(handshake.clone()));
 
         let mut opening = Vec::new();
         encode_opening(&mut opening, &handshake);
         let (frame, consumed) = split_opening(&opening).unwrap().unwrap();
         prop_assert_eq!(consumed, opening.len());
-        prop_assert_eq!(decode_handshake(frame), Ok(handshake));
+        prop_assert_eq!(decode_handshake(frame, &PROTOCOLS), Ok(handshake));
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! Starting a node from its builder.
 
-use super::NodeBuilder;
+use super::{NodeBuilder, data_dir};
 use crate::callback::events::{Hook, NodeEvent};
 use crate::clock::{now, steady, unix_micros};
 use crate::engine::parts::membership::{Expected, Past};
 use crate::engine::parts::tables::registry::{Host, Registry};
-use crate::engine::parts::upgrade;
 use crate::engine::{Engine, Setup, tasks};
 use crate::handle::Handle;
 use crate::mesh::handshake::Local;
@@ -20,7 +19,7 @@ use crate::snapshot::{Found, Keeper};
 use crate::strict;
 use std::io;
 use std::mem::take;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +29,7 @@ use tombolo_discovery::{Discovery, Static};
 use tombolo_platform::net::Listener;
 use tombolo_platform::task::Runtime;
 use tombolo_platform::{disk, timer};
-use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, OLDEST_PROTOCOL, Secret};
+use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
 /// Time that a start waits at most for the subscriptions of the other nodes.
 const SUBSCRIPTIONS: Duration = Duration::from_millis(500);
@@ -113,7 +112,7 @@ impl NodeBuilder {
         let clusters = distinct("cluster names", take(&mut self.clusters))?;
         let accepted = clusters.clone();
         let dir = self.data_dir.clone();
-        let level = dir.as_deref().map_or(Ok(None), kept_level)?;
+        let level = self.starting_level(runtime).await?;
         let kept = dir.clone().map(|dir| (dir, self.snapshot_every));
         let open = move || kept.map(|kept| open_snapshots(kept, &accepted)).transpose();
         let (snapshots, found) = blocking(runtime, open).await??.unzip();
@@ -149,6 +148,13 @@ impl NodeBuilder {
         Ok(node)
     }
 
+    /// Returns the protocol version that the node writes at first.
+    async fn starting_level(&mut self, runtime: &Runtime) -> Result<u16, StartError> {
+        let Some(dir) = self.data_dir.clone() else { return Ok(*self.protocols.start()) };
+        let speaks = self.protocols.clone();
+        blocking(runtime, move || data_dir::prepare(&dir, &speaks)).await?
+    }
+
     /// Creates the node machine, and all else that the engine starts with.
     fn setup(
         &self,
@@ -159,12 +165,7 @@ impl NodeBuilder {
     ) -> Setup {
         let Local { id, address, secrets, .. } = &local;
         let max_drift = local.max_drift;
-        let common = Common::new(
-            Arc::clone(&self.functions),
-            self.max_memory,
-            Arc::clone(&local.level),
-            Arc::clone(&local.is_new),
-        );
+        let common = Common::new(Arc::clone(&self.functions), self.max_memory);
         let registry = Arc::new(Registry::default());
         let limits = Limits { max_drift, ledger_bytes: self.ledger_bytes, ..Limits::default() };
         let host = Host {
@@ -221,7 +222,7 @@ impl NodeBuilder {
         id: NodeId,
         clusters: Vec<String>,
         address: String,
-        level: Option<u16>,
+        level: u16,
         lacks_expect: bool,
     ) -> Result<Local, StartError> {
         let given = distinct("secrets", take(&mut self.secrets))?;
@@ -239,15 +240,14 @@ impl NodeBuilder {
         };
         Ok(Local {
             id,
-            level: Arc::new(level.unwrap_or(OLDEST_PROTOCOL).into()),
-            is_new: Arc::new(level.is_none().into()),
+            level: Arc::new(level.into()),
+            speaks: self.protocols.clone(),
             profile: Profile {
-                is_new: level.is_none(),
                 zone: self.zone.take(),
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
                 functions: self.functions.names().iter().map(|it| Profile::number_of(it)).collect(),
-                has_data_dir: Some(self.data_dir.is_some()),
+                has_data_dir: self.data_dir.is_some(),
                 lacks_expect,
             },
             clusters,
@@ -305,12 +305,6 @@ fn spawn_hooks(node: &Node, all: Vec<Hook<NodeEvent>>, down: Vec<Hook<Departure>
     let engine = node.engine();
     all.into_iter().for_each(|hook| engine.callbacks().spawn_hook(engine.life(), hook));
     down.into_iter().for_each(|hook| node.call_when_down(hook));
-}
-
-/// Reads the level that the previous process left.
-fn kept_level(dir: &Path) -> Result<Option<u16>, StartError> {
-    let file = dir.join(upgrade::FILE);
-    upgrade::read_level(&file).map_err(|reason| StartError::Unreadable { file, reason })
 }
 
 /// Runs slow work of the start on a thread that may block.

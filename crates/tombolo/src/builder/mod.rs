@@ -1,5 +1,6 @@
 //! Describing and starting a node.
 
+mod data_dir;
 mod launch;
 
 use crate::callback::events::{Hook, NodeEvent};
@@ -12,6 +13,7 @@ use crate::node::Node;
 use crate::node::departure::Departure;
 use crate::swim::detector::Detector;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,6 +26,7 @@ pub struct NodeBuilder {
     name: Option<String>,
     zone: Option<String>,
     strict_numbers: Vec<u8>,
+    protocols: RangeInclusive<u16>,
     clusters: Vec<String>,
     listen: SocketAddr,
     advertise: Option<String>,
@@ -77,6 +80,7 @@ impl Default for NodeBuilder {
             name: None,
             zone: None,
             strict_numbers: Vec::new(),
+            protocols: Node::PROTOCOLS,
             clusters: vec!["tombolo".to_owned()],
             listen: SocketAddr::from(([127, 0, 0, 1], 7381)),
             advertise: None,
@@ -322,6 +326,21 @@ impl NodeBuilder {
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
         self.strict_numbers = numbers.into_iter().collect();
+        self
+    }
+
+    /// Makes the node announce and accept these protocol versions, as if it ran another release.
+    /// The formats stay those of this release. This exists for tests of rolling upgrades, which
+    /// need a next release before there is one. Default: [`Node::PROTOCOLS`].
+    ///
+    /// # Panics
+    ///
+    /// If the range is empty.
+    #[cfg(feature = "raw")]
+    #[must_use]
+    pub fn simulate_protocols(mut self, protocols: RangeInclusive<u16>) -> Self {
+        assert!(!protocols.is_empty(), "a release speaks at least one protocol version");
+        self.protocols = protocols;
         self
     }
 

@@ -51,8 +51,7 @@ impl Engine {
             let found = DeclarationMismatch { table: name.into(), peer, ours: declaration, theirs };
             return Err(DeclareError::Mismatch(Box::new(found)));
         }
-        let is_for_the_log = declaration.is_strict() && self.has_logged_catalog();
-        if node.declared(id).is_none() && (is_for_the_log || self.table(id).is_some()) {
+        if node.declared(id).is_none() && (declaration.is_strict() || self.table(id).is_some()) {
             return Ok(None);
         }
         let (id, effects) = node.create(steady(), name, declaration)?;

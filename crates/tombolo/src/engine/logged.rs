@@ -16,8 +16,6 @@ impl Engine {
         node: &mut Node<Host>,
         tables: &[&Arc<SharedTable>],
     ) {
-        let effects = node.release_strict_tables();
-        self.carry_out(node, effects);
         for table in node.tables().keep_logged(tables) {
             self.notice(node, Notice::Dropped { table });
         }

@@ -4,7 +4,6 @@
 
 mod effects;
 mod leases;
-mod level15;
 mod linking;
 #[cfg(feature = "strict")]
 mod logged;

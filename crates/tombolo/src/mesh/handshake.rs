@@ -16,8 +16,9 @@ mod tests;
 use super::noise::{self, Cipher, Exchange, Forged};
 use super::profile::Profile;
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -60,9 +61,9 @@ pub(crate) struct Local {
     pub(crate) id: NodeId,
     /// The version of the protocol that this node writes.
     pub(crate) level: Arc<AtomicU16>,
+    /// The versions of the protocol that this node reads. They include `level`.
+    pub(crate) speaks: RangeInclusive<u16>,
     pub(crate) profile: Profile,
-    /// The present value of [`Profile::is_new`].
-    pub(crate) is_new: Arc<AtomicBool>,
     /// The cluster names that this node accepts, the preferred one first. There is at least one.
     pub(crate) clusters: Vec<String>,
     /// The address at which this node can be dialled.
@@ -206,7 +207,7 @@ pub(crate) async fn dial(
     link: u64,
     confirm: impl FnOnce() -> Result<Vec<Member>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
-    let mut talk = Talk::on(stream);
+    let mut talk = Talk::on(stream, local.speaks.clone());
     let dialling = dialling(&mut talk, local, lane, link, confirm);
     let result = timeout(limit, dialling).await;
     let has_answered = talk.cipher.is_some();
@@ -225,7 +226,7 @@ pub(crate) async fn accept(
     local: &Local,
     admit: impl FnOnce(&Hello) -> Result<Vec<Member>, Refusal>,
 ) -> Result<Peer, HandshakeError> {
-    let mut talk = Talk::on(stream);
+    let mut talk = Talk::on(stream, local.speaks.clone());
     let result = timeout(limit, accepting(&mut talk, local, admit)).await;
     talk.end(result.unwrap_or(Err(HandshakeError::Timeout))).await
 }
@@ -345,15 +346,12 @@ impl Local {
     fn identity(&self) -> Identity {
         Identity {
             level: self.level.load(Ordering::Acquire),
+            speaks: self.speaks.clone(),
             clusters: self.clusters.clone(),
             id: self.id.clone(),
             address: self.address.clone(),
             encrypts: self.encrypts,
-            more: Profile {
-                is_new: self.is_new.load(std::sync::atomic::Ordering::Acquire),
-                ..self.profile.clone()
-            }
-            .encode(),
+            more: self.profile.encode(),
         }
     }
 
@@ -388,6 +386,8 @@ fn out_of_turn(heard: &Handshake, expected: &str) -> HandshakeError {
 /// One side of a handshake, with the state of its connection.
 struct Talk<'a> {
     stream: &'a mut dyn Stream,
+    /// The versions of the protocol that this side reads.
+    speaks: RangeInclusive<u16>,
     /// True if this side has sent its first message, which begins with the magic bytes.
     spoke: bool,
     /// True if the first message of the other side has arrived.
@@ -401,8 +401,8 @@ struct Talk<'a> {
 }
 
 impl<'a> Talk<'a> {
-    fn on(stream: &'a mut dyn Stream) -> Talk<'a> {
-        Talk { stream, spoke: false, heard: false, peer: None, proved: false, cipher: None }
+    fn on(stream: &'a mut dyn Stream, speaks: RangeInclusive<u16>) -> Talk<'a> {
+        Talk { stream, speaks, spoke: false, heard: false, peer: None, proved: false, cipher: None }
     }
 
     async fn say(&mut self, message: &Handshake) -> io::Result<()> {
@@ -480,7 +480,7 @@ impl<'a> Talk<'a> {
                 hello::split_opening(&buffer)?
             };
             if let Some((frame, length)) = frame {
-                let message = hello::decode_handshake(frame);
+                let message = hello::decode_handshake(frame, &self.speaks);
                 // A node of another version may send no checksum, so do not wait for one before
                 // refusing the node.
                 if let Err(Refusal::Protocol { .. })
@@ -521,7 +521,7 @@ impl<'a> Talk<'a> {
                 // Padding may follow the frame.
                 let frame =
                     tombolo_wire::split(&clear, MAX_MEMBERS_FRAME).map_err(Refusal::from)?;
-                Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame))?)
+                Ok(hello::decode_handshake(frame.map_or(&[], |(frame, _)| frame), &self.speaks)?)
             }
             // An attacker could have forged this unencrypted message, so its sender no longer
             // counts as authenticated.

@@ -1,12 +1,10 @@
-//! The facts that a node adds to its handshakes, beyond those of level 15.
+//! The settings that a node tells its peers in the handshake.
 
 use serde::{Deserialize, Serialize};
 
-/// The end of a hello or a welcome. A node of level 15 sends none, which reads as the default.
+/// The content of the field `more` of a hello or a welcome.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Profile {
-    /// True while the node's cluster is new: it has no level yet, and has met no node with one.
-    pub(crate) is_new: bool,
     /// See [`NodeBuilder::zone`](crate::NodeBuilder::zone).
     pub(crate) zone: Option<String>,
     /// See [`NodeBuilder::strict_numbers`](crate::NodeBuilder::strict_numbers).
@@ -15,8 +13,8 @@ pub(crate) struct Profile {
     pub(crate) can_keep_log: bool,
     /// Hashes of the names of the resolvers that the node has for all tables.
     pub(crate) functions: Vec<u32>,
-    /// True if the node has a data directory. `None` for a node of level 15.
-    pub(crate) has_data_dir: Option<bool>,
+    /// True if the node has a data directory.
+    pub(crate) has_data_dir: bool,
     /// True if the node has a discovery back-end, and may begin a cluster without
     /// [`expect`](crate::NodeBuilder::expect).
     pub(crate) lacks_expect: bool,

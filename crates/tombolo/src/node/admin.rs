@@ -61,7 +61,6 @@ impl<'n> Admin<'n> {
             let old = table.declaration();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
-            self.node.engine().prepare_level(&new).map_err(AdminError::Invalid)?;
             // A program declares its typed tables without naming their encoding.
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
@@ -74,7 +73,7 @@ impl<'n> Admin<'n> {
             if new.owner_down != old.owner_down && table.shared.with(|it| it.has_leases()) {
                 return Err(AdminError::Leases(name.to_owned()));
             }
-            if !self.is_logged(&table) {
+            if !table.is_strict() {
                 let name = table.shared.declared_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
             }
@@ -90,12 +89,11 @@ impl<'n> Admin<'n> {
     }
 
     /// Returns the name of the resolver or version function of a policy, if no member that this
-    /// node has met has registered it. `None` also before an upgrade from 0.2.0 is finished, whose
-    /// nodes do not tell their functions.
+    /// node has met has registered it.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn missing_function(self, policy: &Policy) -> Option<&str> {
         let engine = self.node.engine();
-        let name = registered_name(policy).filter(|_| engine.has_logged_catalog())?;
+        let name = registered_name(policy)?;
         // A definition brings its function, and declares its table with it.
         let is_in_use = |it: &RawTable| registered_name(&it.declaration().policy) == Some(name);
         let is_known =
@@ -114,10 +112,6 @@ impl<'n> Admin<'n> {
                 passed => return passed.map(|()| table).map_err(|it| Unchanged::from(it).into()),
             }
         }
-    }
-
-    fn is_logged(self, table: &RawTable) -> bool {
-        table.is_strict() && self.node.engine().has_logged_catalog()
     }
 
     /// Returns the name by which the node machine knows a table.
@@ -164,7 +158,7 @@ impl<'n> Admin<'n> {
     /// A dropped call may have dropped a strict table.
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
-        if !self.is_logged(&table) {
+        if !table.is_strict() {
             let name = table.shared.declared_name();
             return self.node.engine().command(|node, _| node.drop_table(name));
         }

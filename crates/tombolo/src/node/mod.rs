@@ -221,14 +221,13 @@ impl Node {
         declaration: Declaration,
     ) -> Result<RawTable, CreateError> {
         check_table(name, &declaration)?;
-        self.engine().prepare_level(&declaration).map_err(CreateError::Invalid)?;
         loop {
             if self.raw_table(name).is_none() {
                 self.handle.strict.look_up(name, self.ack.1).await?;
             }
             if declaration.is_strict() && self.raw_table(name).is_none() {
                 self.prepare_strict().await?;
-                if self.engine().has_logged_catalog() && self.raw_table(name).is_none() {
+                if self.raw_table(name).is_none() {
                     self.handle.strict.create(name, &declaration, None, self.ack.1).await?;
                 }
             }
@@ -255,7 +254,7 @@ impl Node {
         }
     }
 
-    /// Waits until this node knows the tables of its cluster and the level, and checks that the
+    /// Waits until this node knows the tables of its cluster, and checks that the
     /// cluster can have strict tables.
     async fn prepare_strict(&self) -> Result<(), CreateError> {
         let engine = self.engine();

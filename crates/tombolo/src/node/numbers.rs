@@ -4,17 +4,10 @@ use super::admin::Admin;
 use super::{CreateError, check_table};
 use crate::strict::Reservation;
 use crate::table::RawTable;
-use tombolo_core::{Declaration, FIRST_LOGGED};
+use tombolo_core::Declaration;
 use tombolo_platform::timer::timeout;
 
 impl Admin<'_> {
-    /// Returns true if the log of the strict tables keeps their numbers. That is so unless the
-    /// cluster is still at protocol level 15.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
-    pub(crate) fn logs_numbers(self) -> bool {
-        self.node.engine().has_logged_catalog()
-    }
-
     /// Returns the name of the strict table that has a number.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn strict_table_of(self, number: u8) -> Option<String> {
@@ -87,13 +80,6 @@ impl Admin<'_> {
         check_table(name, declaration)?;
         self.prepare().await?;
         Ok(self.node.handle.strict.create(name, declaration, number, self.node.ack.1).await?)
-    }
-
-    /// Returns true for a strict table that may be served only under a number that the log has.
-    /// That leaves out those from level 15, whose numbers every member has heard of.
-    #[cfg_attr(feature = "raw", visibility::make(pub))]
-    pub(crate) fn needs_logged_number(self, table: &RawTable) -> bool {
-        table.shared.generation() >= FIRST_LOGGED
     }
 
     /// Gives a strict table a number, as [`Admin::create_strict`] does.

@@ -85,7 +85,7 @@ pub(crate) fn of(
         cluster_names: engine.admission().local().clusters.clone(),
         secrets: engine.admission().local().secrets.len(),
         version: upgrade::RELEASE.to_owned(),
-        level: engine.upgrade().usable_level(),
+        level: engine.upgrade().level(),
         started: started(engine.me()),
         address: engine.admission().local().address.clone(),
         now: steady_moment(),

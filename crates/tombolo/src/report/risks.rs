@@ -50,8 +50,7 @@ fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
     let mut voters = Vec::new();
     // A member that has left counts, because a restart begins so.
     for member in &status.members {
-        let known = profiles.get(&member.name).filter(|profile| profile.has_data_dir.is_some());
-        let Some(profile) = known else { return Vec::new() };
+        let Some(profile) = profiles.get(&member.name) else { return Vec::new() };
         if profile.can_keep_log {
             voters.push((member.name.as_str(), profile.zone.as_deref()));
         }
@@ -61,7 +60,7 @@ fn voters<'a>(status: &'a Status, profiles: &'a Profiles) -> Vec<Voter<'a>> {
 }
 
 fn no_data_dir(status: &Status, profiles: &Profiles) -> Option<Risk> {
-    let lacking = members_with(status, profiles, |profile| profile.has_data_dir == Some(false));
+    let lacking = members_with(status, profiles, |profile| !profile.has_data_dir);
     if lacking.is_empty() {
         return None;
     }
@@ -152,8 +151,7 @@ fn unfinished_upgrade(status: &Status) -> Option<Risk> {
         "Run `tombolo upgrade finish`. No node can go back after that.".to_owned()
     } else {
         format!(
-            "Start {} with the new release, and run `tombolo upgrade finish`. Then check again: \
-             an older node may not tell its settings.",
+            "Start {} with the new release, and run `tombolo upgrade finish`.",
             some_of(&behind)
         )
     };
@@ -165,8 +163,7 @@ mod tests {
     use super::*;
     use tombolo_status::MemberStatus;
 
-    /// Returns the risks of a cluster at `level`, given the highest protocol of each member. Those
-    /// of protocol 16 have a data directory.
+    /// Returns the risks of a cluster at `level`, given the highest protocol of each member.
     fn risks(level: u16, protocols: [u16; 3]) -> Vec<Risk> {
         let mut status = Status { level, ..Status::default() };
         let mut profiles = Profiles::new();
@@ -177,21 +174,19 @@ mod tests {
                 protocol_max: Some(protocol),
                 ..MemberStatus::default()
             });
-            let new =
-                Profile { has_data_dir: Some(true), can_keep_log: true, ..Profile::default() };
-            let sent = if protocol == 16 { new.encode() } else { Vec::new() };
-            profiles.insert(name.to_owned(), Profile::decode(&sent));
+            let profile = Profile { has_data_dir: true, can_keep_log: true, ..Profile::default() };
+            profiles.insert(name.to_owned(), profile);
         }
         of(&status, &profiles)
     }
 
     #[test]
-    fn an_upgrade_is_a_risk_until_it_is_finished_and_an_older_member_adds_no_other() {
-        let [mixed] = <[Risk; 1]>::try_from(risks(15, [16, 16, 15])).unwrap();
+    fn an_upgrade_is_a_risk_until_it_is_finished() {
+        let [mixed] = <[Risk; 1]>::try_from(risks(17, [18, 18, 17])).unwrap();
         assert_eq!(mixed.name, "unfinished_upgrade");
         assert!(mixed.remedy.starts_with("Start n3 with the new release"), "{mixed:?}");
-        let [upgraded] = <[Risk; 1]>::try_from(risks(15, [16; 3])).unwrap();
+        let [upgraded] = <[Risk; 1]>::try_from(risks(17, [18; 3])).unwrap();
         assert!(upgraded.remedy.starts_with("Run `tombolo upgrade finish`"), "{upgraded:?}");
-        assert!(risks(16, [16; 3]).is_empty());
+        assert!(risks(18, [18; 3]).is_empty());
     }
 }

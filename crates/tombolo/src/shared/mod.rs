@@ -36,7 +36,7 @@ use parts::lines::Lines;
 use parts::lock::BellLock;
 use parts::machine::Machine;
 use parts::time::Time;
-use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -54,40 +54,18 @@ pub(crate) struct Common {
     pub(crate) memory: Arc<Memory>,
     pub(crate) caches: Arc<Caches>,
     pub(crate) lists: Lists,
-    /// The level of the protocol that the node writes.
-    level: Arc<AtomicU16>,
-    is_new: Arc<AtomicBool>,
     /// Cancelled when the node ends.
     pub(crate) running: CancellationToken,
 }
 
 impl Common {
-    /// Returns the level of the protocol that the node writes.
-    #[inline]
-    pub(crate) fn level(&self) -> u16 {
-        self.level.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    /// Returns true while the cluster has no level yet, and so may take the highest.
-    #[inline]
-    pub(crate) fn is_new(&self) -> bool {
-        self.is_new.load(std::sync::atomic::Ordering::Relaxed)
-    }
-
-    pub(crate) fn new(
-        functions: Arc<Functions>,
-        max_memory: Option<u64>,
-        level: Arc<AtomicU16>,
-        is_new: Arc<AtomicBool>,
-    ) -> Common {
+    pub(crate) fn new(functions: Arc<Functions>, max_memory: Option<u64>) -> Common {
         Common {
             mesh: Arc::default(),
             functions,
             memory: Arc::new(Memory::new(max_memory)),
             caches: Arc::default(),
             lists: Lists::default(),
-            level,
-            is_new,
             running: CancellationToken::new(),
         }
     }
@@ -171,12 +149,6 @@ impl SharedTable {
         self.identity.set_shadowed(is_shadowed);
     }
 
-    /// Returns the id by which nodes identify this table to each other.
-    #[inline]
-    pub(crate) fn common_id(&self) -> TableId {
-        self.identity.common_id()
-    }
-
     pub(crate) fn epochs(&self) -> Arc<Epochs> {
         self.declared.epochs()
     }
@@ -190,11 +162,6 @@ impl SharedTable {
     /// Returns the name by which nodes identify this table to each other.
     pub(crate) fn full_name(&self) -> String {
         self.identity.full_name()
-    }
-
-    /// Returns the number of times that a table of this name was dropped before.
-    pub(crate) fn generation(&self) -> u32 {
-        self.identity.generation()
     }
 
     #[inline]
@@ -383,11 +350,6 @@ impl SharedTable {
         let has_more = machine.upkeep(steady(), self.now(), may_sweep);
         machine.warn_of_overruns(self.name());
         has_more
-    }
-
-    /// Returns true if the table holds what level 15 lacks, such as a collection with an expiry.
-    pub(crate) fn needs_level_16(&self) -> bool {
-        self.next_deadline(None).is_some() || self.machine.lock().keyspace().needs_level_16()
     }
 
     /// Returns the first deadline of a collection, or the first that follows `after`.

@@ -64,7 +64,6 @@ impl SharedTable {
         step: impl FnOnce(&mut Writer<'_, 'r>) -> R,
     ) -> R {
         let (table, keyspace, peers) = machine.writing();
-        keyspace.set_level(self.common.level(), self.common.is_new());
         let pressure = self.pressure();
         let room = self.memory().room();
         let (now, steady) = now_and_nanos();

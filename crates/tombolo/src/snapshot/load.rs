@@ -10,9 +10,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_core::{
-    DeclareError, Dropped, FIRST_LOGGED, Message, Millis, Replayed, TableId, split_name,
-};
+use tombolo_core::{DeclareError, Dropped, Message, Millis, Replayed, TableId, split_name};
 use tombolo_platform::disk::{Kind, disk};
 
 /// The snapshots that passed the check.
@@ -102,10 +100,9 @@ impl Keeper {
     }
 }
 
-/// Returns the name of a snapshot's table, if only the log may create that table.
+/// Returns the name of a snapshot's table, if the table is strict: only the log creates those.
 fn logged_name(checked: &Checked) -> Option<&str> {
-    let (name, generation) = split_name(&checked.name);
-    (generation >= FIRST_LOGGED).then_some(name)
+    checked.declaration.is_strict().then(|| split_name(&checked.name).0)
 }
 
 fn load(

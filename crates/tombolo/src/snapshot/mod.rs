@@ -199,6 +199,8 @@ impl Keeper {
     ) -> io::Result<()> {
         let _saving = task::block_on(self.saving.read());
         let mut failed = None;
+        // A directory that takes no file also fails the snapshots below, which report the error.
+        let _ = engine.upgrade().replace_missing_file();
         self.save_sites(engine);
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
         let is_due =
@@ -325,8 +327,7 @@ fn header(engine: &Engine) -> Header {
 fn declared(engine: &Engine, table: &SharedTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
     let node = engine.driver().lock();
     // The file of a table that the log owns has the members, and says that the name is taken.
-    let is_named =
-        engine.tables().named(table.name()).is_some_and(|it| it.id() == table.common_id());
+    let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
     let logged = || (is_named && !table.is_withdrawn()).then(|| table.declare());
     Some((node.declared(table.id()).or_else(logged)?, node.members().to_tell()))
 }

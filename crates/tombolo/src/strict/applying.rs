@@ -1,6 +1,6 @@
 //! The entries of the log as a node applies them, and the catalog that it shows meanwhile.
 
-use super::catalog::{Catalog, Change, Named, malformed};
+use super::catalog::{Catalog, Change, Facts, Named, malformed};
 use super::state::{Command, Reign, Strict, answered, clocks, encode};
 use crate::engine::parts::tables::registry::Host;
 use crate::shared::SharedTable;
@@ -10,7 +10,6 @@ use std::sync::Arc;
 use tombolo_core::{Done, Dot, Incarnation, Node, Reply, RequestId, TableId};
 use tombolo_data::Entry;
 use tombolo_raft::Stage;
-use tombolo_wire::hello::PROTOCOL;
 
 impl Strict {
     /// Applies a command. Only a malformed one, or a state that differs from the leader's, fails.
@@ -19,23 +18,20 @@ impl Strict {
         let is_present = |reign: u64| reign == self.reign.borrow().id;
         match command {
             Command::Begin(reign) => {
+                if self.catalog.load().is_none() {
+                    self.replace_catalog(Facts::default(), &[])?;
+                    self.show_if_current();
+                }
                 self.begin_reign(reign, &Reply::Again);
                 Ok(())
             }
-            Command::Adopt(tables) => self.adopt(&tables),
             Command::Round { reign, table } if is_present(reign) => {
                 self.table(TableId(table)).map_or(Ok(()), |table| self.apply_round(&table, rest))
-            }
-            Command::DeclaringRound { reign, declaration } if is_present(reign) => {
-                let table = self.declared_table(declaration)?;
-                table.map_or(Ok(()), |table| self.apply_round(&table, rest))
             }
             Command::Change { reign, request } if is_present(reign) => {
                 self.apply_change(postcard::from_bytes(rest).or(Err(malformed()))?, request)
             }
-            Command::Round { .. } | Command::DeclaringRound { .. } | Command::Change { .. } => {
-                Ok(())
-            }
+            Command::Round { .. } | Command::Change { .. } => Ok(()),
         }
     }
 
@@ -86,20 +82,23 @@ impl Strict {
         Ok(())
     }
 
-    /// Makes `catalog` that of this node, with `tables`. Those that are here keep their records.
-    pub(super) fn replace_catalog(&self, mut catalog: Catalog, tables: &[&[u8]]) -> io::Result<()> {
-        // The release before must refuse the data directory, and not take the log for damaged.
-        if let Err(error) = self.engine.upgrade().raise(self.engine.links(), PROTOCOL) {
-            tracing::error!("{error}");
-        }
-        let mut node = self.engine.driver().lock();
-        let effects = node.release_strict_tables();
-        self.engine.carry_out(&node, effects);
-        for table in tables {
-            catalog.insert(node.tables().open_logged(Named::parse(table)?.as_new()));
+    /// Replaces the catalog of this node. Each of `tables` is the frame of a table's `Declare`.
+    /// Tables that this node has already keep their records. Returns the tables in the same order.
+    pub(super) fn replace_catalog(
+        &self,
+        facts: Facts,
+        tables: &[&[u8]],
+    ) -> io::Result<Vec<Arc<SharedTable>>> {
+        let node = self.engine.driver().lock();
+        let mut catalog = Catalog { facts, ..Catalog::default() };
+        let mut opened = Vec::new();
+        for frame in tables {
+            let table = node.tables().open_logged(Named::parse(frame)?.as_new());
+            catalog.insert(Arc::clone(&table));
+            opened.push(table);
         }
         self.catalog.store(Some(Arc::new(catalog)));
-        Ok(())
+        Ok(opened)
     }
 
     pub(super) fn show_if_current(&self) {
@@ -111,9 +110,7 @@ impl Strict {
 
     /// Shows users the catalog of the last applied entry.
     fn show(&self, node: &mut Node<Host>) {
-        let catalog = self.catalog.load_full();
-        // After a recovery, the log may be back at level 15 for a moment.
-        let Some(catalog) = catalog else { return };
+        let Some(catalog) = self.catalog.load_full() else { return };
         self.engine.show_logged(node, &catalog.tables.values().collect::<Vec<_>>());
         self.shown.send_modify(|shown| {
             shown.catalog = Some(catalog);

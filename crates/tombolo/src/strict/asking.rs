@@ -168,7 +168,7 @@ impl Strict {
 
     fn send(self: &Arc<Self>, to: &Destination<'_>, id: RequestId, call: Arc<[u8]>) {
         let Destination { link, reign, table } = to;
-        let table = table.map(SharedTable::common_id);
+        let table = table.map(SharedTable::id);
         let Some(link) = link else {
             return match table {
                 Some(table) => self.take_in(table, Job { id, term: *reign, call, ticket: () }),

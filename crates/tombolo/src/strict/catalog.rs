@@ -14,7 +14,7 @@ const RETIRED: usize = 1_024;
 /// The strict tables. It is the same on all nodes after the same entry.
 #[derive(Clone, Default)]
 pub(super) struct Catalog {
-    /// By their [common ids](SharedTable::common_id).
+    /// The tables, by their ids.
     pub(super) tables: BTreeMap<TableId, Arc<SharedTable>>,
     pub(super) facts: Facts,
 }
@@ -24,7 +24,7 @@ pub(super) struct Catalog {
 pub(super) struct Facts {
     /// Number of changes so far.
     pub(super) version: u64,
-    /// The table of each number, by its common id.
+    /// The table of each number, by its id.
     pub(super) numbers: BTreeMap<u8, u64>,
     /// The numbers that are about to be given, by the tokens of their reservations.
     pub(super) reserved: BTreeMap<u64, u8>,
@@ -201,7 +201,7 @@ impl Catalog {
 
     fn number(&mut self, table: u64, number: u8) -> Result<(), Void> {
         self.tables.get(&TableId(table)).ok_or(Void::Outdated)?;
-        if let Some(owner) = self.numbered(number).filter(|it| it.common_id().0 != table) {
+        if let Some(owner) = self.numbered(number).filter(|it| it.id().0 != table) {
             return Err(Void::Taken(owner.name().to_owned()));
         }
         self.facts.numbers.insert(number, table);
@@ -221,7 +221,7 @@ impl Catalog {
         }
         let id = match self.named(name) {
             Some(it) if *it.declaration() == *declaration || it.epochs().knew(declaration) => {
-                it.common_id()
+                it.id()
             }
             Some(other) => return Err(Void::Mismatch(frame(&other.declare()))),
             None if self.tables.len() >= tombolo_core::DeclareError::MOST => {
@@ -238,6 +238,6 @@ impl Catalog {
 
     pub(super) fn insert(&mut self, table: Arc<SharedTable>) {
         table.set_clock_offset(self.facts.offset);
-        self.tables.insert(table.common_id(), table);
+        self.tables.insert(table.id(), table);
     }
 }

@@ -17,7 +17,6 @@ use tombolo_core::{
 use tombolo_platform::random;
 use tombolo_platform::timer::{sleep, timeout};
 use tombolo_raft::Stage;
-use tombolo_wire::hello::PROTOCOL;
 
 /// Time in which every member must confirm a reservation.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
@@ -222,7 +221,7 @@ impl Strict {
         patience: Duration,
     ) -> Result<(), Unchanged> {
         let reservation = reserved.as_ref().and_then(|reserved| reserved.token);
-        let change = Change::Number { table: table.common_id().0, number, reservation };
+        let change = Change::Number { table: table.id().0, number, reservation };
         let outcome = self.change_for_all(change, patience).await?;
         reserved.iter_mut().for_each(|reserved| reserved.token = None);
         outcome.map(drop).map_err(|void| match void {
@@ -249,7 +248,7 @@ impl Strict {
         table: &SharedTable,
         patience: Duration,
     ) -> Result<bool, Unchanged> {
-        Ok(self.change_for_all(Change::Drop(table.common_id().0), patience).await?.is_ok())
+        Ok(self.change_for_all(Change::Drop(table.id().0), patience).await?.is_ok())
     }
 
     /// Returns the seats of a node in the group, or else the one that it had last.
@@ -273,10 +272,6 @@ impl Strict {
         }
         if seats.is_empty() || !is_founded {
             return Ok(false);
-        }
-        if !self.engine.has_logged_catalog() {
-            let text = "a node of strict tables can be removed only after `tombolo upgrade finish`";
-            return Err(Unchanged::Refused(text.to_owned()));
         }
         // Each further attempt follows the removal of another node.
         while self.try_retire(name, &seats).await?.is_err() {}
@@ -311,13 +306,8 @@ impl Strict {
         self.change(retire, RETIRED_WITHIN).await
     }
 
-    /// Tells a linked node that it was removed.
+    /// Tells a linked node that it was removed. Fails only in a build without strict tables.
     pub(crate) fn send_away(&self, link: &Link) -> Result<(), Unchanged> {
-        let release = self.engine.upgrade().release_of(link.incarnation);
-        if release.is_none_or(|release| release.highest < PROTOCOL) {
-            let name = &link.peer.name;
-            return Err(Unchanged::Refused(format!("{name} has an older release; stop it first")));
-        }
         link.send_strict(true, &[&encode(&Message::Removed)]);
         Ok(())
     }

@@ -8,15 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tombolo_platform::task;
-use tombolo_wire::hello::PROTOCOL;
 
 /// Time after which the leader ends a reservation. Its asker is gone then.
 const LAPSE: Duration = Duration::from_secs(15);
-
-/// Time in which the level, and the last changes of level 15, reach all linked nodes.
-const SPREAD: Duration = Duration::from_millis(500);
 
 /// Number of absent nodes whose seats the catalog keeps.
 const ABSENT: usize = 256;
@@ -101,10 +97,6 @@ impl Strict {
         if let Some(change) = change {
             leading.proposing =
                 Some(task::spawn(async move { _ = strict.change(change, TICK).await }));
-        } else if catalog.is_none() && self.engine.has_logged_catalog() {
-            leading.proposing = Some(task::spawn(async move {
-                strict.engine.life().unless_ended(strict.begin_catalog()).await;
-            }));
         }
     }
 
@@ -136,23 +128,5 @@ impl Strict {
         }
         seats.extend(present);
         seats
-    }
-
-    /// Logs the first catalog. A new cluster takes its level for that.
-    async fn begin_catalog(&self) {
-        let upgrade = self.engine.upgrade();
-        if !upgrade.is_new() && self.engine.tables().all().iter().any(|table| table.is_strict()) {
-            sleep(SPREAD).await;
-        }
-        if !self.engine.has_logged_catalog() {
-            return;
-        }
-        match upgrade.raise(self.engine.links(), PROTOCOL) {
-            Ok(()) => _ = self.group.propose(self.adoption()).await,
-            Err(error) => {
-                tracing::error!("{error}");
-                sleep(LAPSE).await;
-            }
-        }
     }
 }

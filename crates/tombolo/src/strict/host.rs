@@ -53,7 +53,6 @@ pub(crate) fn start(
         requests: 0.into(),
         catalog: Default::default(),
         shown: watch::Sender::default(),
-        logged: Default::default(),
         timeline: Timeline::new(engine.admission().local().max_drift).into(),
         unled: 0.into(),
         failing: Default::default(),
@@ -143,7 +142,7 @@ impl Strict {
         let is_bound = self.group.is_bound();
         let names = self.shown_names();
         let shown = self.shown.borrow();
-        let has_heard = (is_bound || shown.told.is_some()) && self.engine.upgrade().level() > 15;
+        let has_heard = is_bound || shown.told.is_some();
         if shown.catalog.is_none() && !has_heard {
             return;
         }
@@ -229,7 +228,6 @@ impl Host for Node {
         // that this node has not heard of. So no fencing token is given twice.
         let least = now().0 * 1_000;
         for table in strict.engine.tables().all().iter().filter(|table| table.is_strict()) {
-            strict.logged.lock().insert(table.id());
             table.peek(|it| it.skip_logged(least.saturating_sub(it.logged()).max(LOST)));
         }
         Ok(())

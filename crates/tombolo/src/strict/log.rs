@@ -2,7 +2,6 @@
 //! entry of the log.
 
 use super::catalog::Change;
-use super::level15::declaration_of;
 use super::state::{Command, Message, Refusal, Reign, Strict, answered, encode};
 use crate::sequencer::{Backend, Job, Round, Sequencer};
 use crate::shared::{Execution, SharedTable};
@@ -226,12 +225,7 @@ impl Backend for Strict {
         let has_jobs = round.has_jobs();
         let is_recent =
             time.since(table.now()) < GRAIN && !has_jobs && !table.has_expired_unlogged(time);
-        let head = match self.catalog.load().is_some() {
-            true => encode(&Command::Round { reign, table: table.common_id().0 }),
-            false => {
-                encode(&Command::DeclaringRound { reign, declaration: &declaration_of(table) })
-            }
-        };
+        let head = encode(&Command::Round { reign, table: table.id().0 });
         let mut entry = table.begin_entry(if is_recent { table.now() } else { time }, head);
         let take = |chores: &mut Chores, _| {
             (self.take_barriers(chores, reign), take(&mut chores.wants_upkeep))

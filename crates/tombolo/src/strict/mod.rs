@@ -13,7 +13,6 @@ mod catalog;
 mod changing;
 mod duties;
 mod host;
-mod level15;
 mod log;
 mod saved;
 mod serving;

@@ -1,7 +1,11 @@
-//! The strict tables as a snapshot of the group has them: the reign and the catalog, and for each
-//! table its declaration, its position and its records. Each is a block with its length.
+//! Writes and reads the strict tables as a snapshot of the Raft group.
+//!
+//! A snapshot is a sequence of blocks, each preceded by its length. The first block has the reign
+//! and the catalog, with the declarations of all tables. Then each table follows, in the order of
+//! the declarations: one block with its position, and the blocks of a sync response with its
+//! records.
 
-use super::catalog::{Catalog, Facts, frame, malformed, parse};
+use super::catalog::{Facts, frame, malformed, parse};
 use super::state::{Reign, Strict, encode};
 use crate::shared::SharedTable;
 use std::collections::BTreeSet;
@@ -11,6 +15,9 @@ use tombolo_core::{Message, Reply, SyncBody, TableId};
 use tombolo_data::Position;
 use tombolo_raft::Capture;
 use tombolo_store::Recording;
+
+/// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
+type SavedCatalog<'a> = (Facts, Vec<&'a [u8]>);
 
 fn write_block(out: &mut dyn Write, block: &[u8]) -> io::Result<()> {
     out.write_all(&(block.len() as u64).to_le_bytes())?;
@@ -34,18 +41,14 @@ impl Strict {
             (frame(&table.declare()), position, recording)
         };
         let tables: Vec<_> = self.tables().into_iter().map(begin).collect();
-        let mut head = encode(&(*self.reign.borrow(), tables.len()));
-        let catalog = self.catalog.load_full();
         let declared: Vec<&[u8]> =
             tables.iter().map(|(declaration, ..)| &declaration[..]).collect();
-        head.extend(catalog.iter().flat_map(|catalog| encode(&(&catalog.facts, &declared))));
-        // Read after the tables, so that the list has each one that is missing among them.
-        let dropped = catalog.is_none().then(|| self.dropped_names());
+        let catalog = self.catalog.load_full();
+        let head =
+            encode(&(*self.reign.borrow(), catalog.as_ref().map(|it| (&it.facts, declared))));
         Box::new(move |out| {
             write_block(out, &head)?;
-            dropped.iter().try_for_each(|dropped| write_block(out, dropped))?;
-            for (declaration, position, recording) in tables {
-                write_block(out, &declaration)?;
+            for (_, position, recording) in tables {
                 write_block(out, &encode(&position))?;
                 for body in recording {
                     let body = body.or(Err(io::ErrorKind::OutOfMemory))?;
@@ -68,13 +71,12 @@ impl Strict {
         let mut installed = BTreeSet::new();
         let mut reign = Reign::default();
         if let Some(from) = captured {
-            let count;
-            (reign, count) = self.install_catalog(from)?;
-            for _ in 0..count {
-                let table = self.declared_table(&read_block(from)?)?;
-                install_table(table.as_deref(), from)?;
-                table.as_ref().inspect(|it| self.timeline.lock().note_entry(it.now().0 as i64));
-                installed.extend(table.map(|table| table.id()));
+            let tables;
+            (reign, tables) = self.install_catalog(from)?;
+            for table in tables {
+                install_table(&table, from)?;
+                self.timeline.lock().note_entry(table.now().0 as i64);
+                installed.insert(table.id());
             }
         } else {
             self.catalog.store(None);
@@ -89,43 +91,40 @@ impl Strict {
         Ok(())
     }
 
-    /// Reads the beginning of a snapshot. Returns its reign, and the number of its tables.
-    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, usize)> {
+    /// Reads the first block of a snapshot. Returns its reign, and the tables whose records follow.
+    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, Vec<Arc<SharedTable>>)> {
         let block = read_block(from)?;
-        let (head, rest) = postcard::take_from_bytes(&block).or(Err(malformed()))?;
-        if rest.is_empty() {
+        let (reign, catalog): (Reign, Option<SavedCatalog<'_>>) =
+            postcard::from_bytes(&block).or(Err(malformed()))?;
+        let Some((facts, declared)) = catalog else {
             self.catalog.store(None);
-            self.restore_dropped(&read_block(from)?)?;
-        } else {
-            let (facts, tables): (Facts, Vec<&[u8]>) =
-                postcard::from_bytes(rest).or(Err(malformed()))?;
-            self.replace_catalog(Catalog { facts, ..Catalog::default() }, &tables)?;
-        }
-        Ok(head)
+            return Ok((reign, Vec::new()));
+        };
+        Ok((reign, self.replace_catalog(facts, &declared)?))
     }
 }
 
-/// Reads the position and the records of a table, and gives them to it unless it was dropped.
-fn install_table(table: Option<&SharedTable>, from: &mut dyn Read) -> io::Result<()> {
+/// Reads the position and the records of a table, and gives them to the table.
+fn install_table(table: &SharedTable, from: &mut dyn Read) -> io::Result<()> {
     let position = postcard::from_bytes(&read_block(from)?).or(Err(malformed()))?;
-    let mut installing = table.map(|table| (table, table.begin_install()));
+    let mut installed = table.begin_install();
     loop {
         let Message::Sync { body, .. } = parse(&read_block(from)?)? else {
             return Err(malformed());
         };
-        match (body, &mut installing) {
-            (SyncBody::Done(_), _) => break,
-            (SyncBody::Chunk(chunk), Some((table, installed))) => table.peek(|machine| {
+        match body {
+            SyncBody::Done(_) => break,
+            SyncBody::Chunk(chunk) => table.peek(|machine| {
                 for found in &chunk.keys {
                     found
                         .entries
                         .iter()
-                        .for_each(|it| machine.install(installed, &found.key, it.as_ref()));
+                        .for_each(|it| machine.install(&mut installed, &found.key, it.as_ref()));
                 }
             }),
             _ => {}
         }
     }
-    installing.inspect(|(table, installed)| table.end_install(installed, position));
+    table.end_install(&installed, position);
     Ok(())
 }

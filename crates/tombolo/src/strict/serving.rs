@@ -28,10 +28,7 @@ impl Strict {
     pub(crate) fn has_tables(&self) -> bool {
         let shown = self.shown.borrow();
         shown.told.as_ref().is_some_and(|names| !names.is_empty())
-            || shown
-                .catalog
-                .as_ref()
-                .map_or_else(|| !self.logged.lock().is_empty(), |it| !it.tables.is_empty())
+            || shown.catalog.as_ref().is_some_and(|it| !it.tables.is_empty())
     }
 
     /// See [`RawTable::outage`](crate::raw::RawTable::outage).

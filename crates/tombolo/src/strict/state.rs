@@ -28,28 +28,15 @@ pub(super) struct Reign {
 
 /// The beginning of a command of the log.
 #[derive(Serialize, Deserialize)]
-pub(super) enum Command<'a> {
+pub(super) enum Command {
+    /// Begins a reign. The first such entry of a log also creates the empty catalog.
     Begin(Reign),
-    /// A `Round` of level 15, whose table is named by its declaration.
-    DeclaringRound {
-        reign: u64,
-        declaration: &'a [u8],
-    },
-    /// The first catalog: the tables of level 15, each as the frame of its `Declare`. Only the
-    /// first such entry counts.
-    Adopt(#[serde(borrow)] Vec<&'a [u8]>),
     /// The entry of a round follows. It is void in another reign, because its table may have
     /// changed since.
-    Round {
-        reign: u64,
-        table: u64,
-    },
+    Round { reign: u64, table: u64 },
     /// A change of the catalog follows, with the origin and the number of its request. It is void
     /// in another reign, because its asker sends it again then.
-    Change {
-        reign: u64,
-        request: (u64, u64),
-    },
+    Change { reign: u64, request: (u64, u64) },
 }
 
 /// The beginning of a message between two nodes.
@@ -62,7 +49,7 @@ pub(super) enum Message {
     /// The result of a request that wrote nothing, or its answer follows. It holds once the asker
     /// has applied the entry `index`.
     Reply { number: u64, index: u64, refusal: Option<Refusal> },
-    /// A change of the catalog follows. This and all later messages are of level 16.
+    /// A change of the catalog follows.
     Change { reign: u64, number: u64 },
     /// Asks for a `Reply` once the node shows this version of the catalog.
     Await { number: u64, version: u64 },
@@ -164,13 +151,11 @@ pub(crate) struct Strict {
     pub(super) sequencer: Sequencer<Strict>,
     /// The number of this node's next request.
     pub(super) requests: AtomicU64,
-    /// The catalog as of the last applied entry. `None` at level 15. It changes only under the lock
-    /// of the node machine.
+    /// The catalog as of the last applied entry. `None` until the first reign has begun. It changes
+    /// only under the lock of the node machine.
     pub(super) catalog: ArcSwapOption<Catalog>,
     /// The catalog that users see. They do not see the steps by which the log catches up.
     pub(super) shown: watch::Sender<Shown>,
-    /// At level 15: the tables that the log has entries for.
-    pub(super) logged: Mutex<BTreeSet<TableId>>,
     pub(super) timeline: Mutex<Timeline>,
     /// Number of ticks in a row at which this node has not kept up with a leader.
     pub(super) unled: AtomicU64,
@@ -225,18 +210,16 @@ impl Strict {
 
     /// Returns the table that other nodes know by this id.
     pub(super) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
-        match &*self.catalog.load() {
-            Some(catalog) => catalog.tables.get(&id).map(Arc::clone),
-            None => self.engine.table(id).filter(|table| table.is_strict()),
-        }
+        self.catalog.load().as_ref()?.tables.get(&id).map(Arc::clone)
     }
 
     /// Returns the tables whose records the log has.
     pub(super) fn tables(&self) -> Vec<Arc<SharedTable>> {
-        match &*self.catalog.load() {
-            Some(catalog) => catalog.tables.values().map(Arc::clone).collect(),
-            None => self.declared_tables(),
-        }
+        self.catalog
+            .load()
+            .iter()
+            .flat_map(|catalog| catalog.tables.values().map(Arc::clone))
+            .collect()
     }
 
     /// Waits until this node learns that it was removed.
@@ -258,78 +241,6 @@ impl Strict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::strict::catalog::{Change, Facts, Outcome, Void};
-
-    include!("../../frozen/check.rs");
-
-    #[test]
-    fn commands_and_messages_are_frozen() {
-        let begin = Command::Begin(Reign { id: 1, leader: 2 });
-        let round = Command::DeclaringRound { reign: 1, declaration: b"table" };
-        assert_frozen("strict-commands", &encode(&[begin, round]));
-        let reply = |refusal| Message::Reply { number: 1, index: 2, refusal };
-        let messages = [
-            Message::Group,
-            Message::Request { reign: 1, table: 2, number: 3 },
-            reply(None),
-            reply(Some(Refusal::Again)),
-            reply(Some(Refusal::For(5))),
-        ];
-        assert_frozen("strict-messages", &encode(&messages));
-        assert_frozen("strict-refusals", format!("{:?}", &Refused::ALL[..6]).as_bytes());
-    }
-
-    #[test]
-    fn commands_and_messages_of_level_16_are_frozen() {
-        let commands = [
-            Command::Adopt(vec![&b"table"[..]]),
-            Command::Round { reign: 1, table: 2 },
-            Command::Change { reign: 1, request: (2, 3) },
-        ];
-        assert_frozen("strict-commands-16", &encode(&commands));
-        let messages = [
-            Message::Change { reign: 1, number: 2 },
-            Message::Await { number: 1, version: 2 },
-            Message::Names { names: vec!["table".into()], numbers: vec![200] },
-            Message::Time(Told { time: 1, offset: -2 }),
-            Message::Removed,
-        ];
-        assert_frozen("strict-messages-16", &encode(&messages));
-        assert_frozen("strict-refusals-16", format!("{:?}", &Refused::ALL[6..]).as_bytes());
-    }
-
-    #[test]
-    fn the_catalog_and_its_changes_are_frozen() {
-        let facts = Facts {
-            version: 1,
-            numbers: [(200, 300)].into(),
-            reserved: [(400, 201)].into(),
-            seats: [(2, "n1".into())].into(),
-            retired: [3].into(),
-            offset: -4,
-        };
-        assert_frozen("strict-catalog", &encode(&facts));
-        let changes = [
-            Change::Create { table: vec![1], number: Some(200), reservation: Some(3) },
-            Change::Number { table: 1, number: 200, reservation: Some(3) },
-            Change::Alter(vec![1]),
-            Change::Drop(1),
-            Change::Reserve { token: 1, number: 200 },
-            Change::Release(1),
-            Change::Retire { seats: [1].into(), after: Some(2) },
-            Change::Offset(-1),
-            Change::Seats(facts.seats),
-        ];
-        assert_frozen("strict-changes", &encode(&changes));
-        let outcomes: [Outcome; 5] = [
-            Ok(1),
-            Err(Void::Mismatch(vec![1])),
-            Err(Void::Taken("table".into())),
-            Err(Void::Full),
-            Err(Void::Outdated),
-        ];
-        assert_frozen("strict-outcomes", &encode(&outcomes));
-    }
 
     #[test]
     fn every_refusal_arrives_as_itself() {

@@ -51,37 +51,3 @@ impl foca::Identity for Identity {
         (self.started, self.bump) > (adversary.started, adversary.bump)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use foca::{Codec, Header, Member, Message, PostcardCodec, State};
-
-    include!("../../frozen/check.rs");
-
-    #[test]
-    fn the_messages_of_the_failure_detector_are_frozen() {
-        let one = Identity { name: "n1".into(), started: 1, address: "h:1".into(), bump: 2 };
-        let messages = [
-            Message::Ping(3),
-            Message::Ack(3),
-            Message::PingReq { target: one.clone(), probe_number: 3 },
-            Message::IndirectPing { origin: one.clone(), probe_number: 3 },
-            Message::IndirectAck { target: one.clone(), probe_number: 3 },
-            Message::ForwardedAck { origin: one.clone(), probe_number: 3 },
-            Message::Announce,
-            Message::Feed,
-            Message::Gossip,
-            Message::TurnUndead,
-        ];
-        let mut out = Vec::new();
-        for message in messages {
-            let header = Header { src: one.clone(), src_incarnation: 4, dst: one.clone(), message };
-            PostcardCodec.encode_header(&header, &mut out).unwrap();
-        }
-        for state in [State::Alive, State::Suspect, State::Down] {
-            PostcardCodec.encode_member(&Member::new(one.clone(), 5, state), &mut out).unwrap();
-        }
-        assert_frozen("swim", &out);
-    }
-}

@@ -22,7 +22,6 @@ mod subscriber;
 pub use inbox::Published;
 pub use index::SubscribeError;
 pub use local::LocalTopics;
-pub(crate) use network::Dialect;
 pub use subscriber::Subscriber;
 
 use crate::memory::Memory;

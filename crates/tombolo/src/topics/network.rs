@@ -18,22 +18,9 @@ use tombolo_wire::{Frame, LENGTH_BYTES};
 /// Interval of the upkeep while there is any.
 const ROUND: Duration = Duration::from_millis(50);
 
-/// The frames that the peer of a link writes. Its first one shows that.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Dialect {
-    Unknown,
-    Envelopes,
-    /// Bare frames, as in the release 0.2.
-    Plain,
-}
-
 impl Topics {
     pub(crate) fn linked(&self, link: &Arc<Link>) {
-        self.reroute(|routes| {
-            routes.linked(link);
-            // The answer makes a peer that reads no envelopes show its dialect.
-            link.topics.push_message(|out| tombolo_wire::encode_ping(out, 0));
-        });
+        self.reroute(|routes| routes.linked(link));
     }
 
     pub(crate) fn unlinked(&self, link: &Link) {
@@ -49,8 +36,6 @@ impl Topics {
         found.keys().for_each(|process| self.meet(&local, *process));
         let peers = self.peers.read().clone();
         peers.iter().for_each(|peer| peer.set_route(found.remove(&peer.process)));
-        // A plain peer begins each link without subscriptions.
-        self.peers.write().retain(|peer| peer.is_in_reach() || !peer.outbox.lock().is_plain());
         self.roused.notify_one();
         self.mesh.schedule_flush();
     }
@@ -81,32 +66,10 @@ impl Topics {
     }
 
     /// Takes in a frame of a link's topics lane. `None` if it is malformed, or of another lane.
-    pub(crate) fn on_frame(
-        &self,
-        link: &Arc<Link>,
-        dialect: &mut Dialect,
-        frame: &Frame<'_>,
-    ) -> Option<()> {
-        if *dialect != Dialect::Plain
-            && let Frame::Published { topic, message } = frame
-            && let Some(head) = topic.strip_prefix(PREFIX)
-        {
-            if std::mem::replace(dialect, Dialect::Envelopes) == Dialect::Unknown {
-                self.reroute(|routes| routes.offer(link));
-            }
-            return self.on_envelope(link, postcard::from_bytes(head).ok()?, message);
-        }
-        if *dialect == Dialect::Envelopes {
-            return matches!(frame, Frame::Ping { .. }).then_some(());
-        }
-        // The peer may belong to a newer link by now.
-        let peer = self.peer(link.incarnation.0).filter(|_| self.mesh.has(link));
-        let Some(peer) = peer else { return Some(()) };
-        if std::mem::replace(dialect, Dialect::Plain) == Dialect::Unknown {
-            peer.outbox.lock().set_plain();
-            link.flush_topics();
-        }
-        self.on_bare_frame(&peer, frame)
+    pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
+        let Frame::Published { topic, message } = frame else { return None };
+        let head = postcard::from_bytes(topic.strip_prefix(PREFIX)?).ok()?;
+        self.on_envelope(link, head, message)
     }
 
     fn on_envelope(&self, link: &Link, head: Head<'_>, bytes: &[u8]) -> Option<()> {
@@ -151,7 +114,7 @@ impl Topics {
                 let from = Incarnation(peer.process);
                 let mut dots = Vec::new();
                 let frame = tombolo_wire::decode_frame(bytes.get(LENGTH_BYTES..)?, from, &mut dots);
-                self.on_bare_frame(peer, &frame.ok()?)?;
+                self.on_item_frame(peer, &frame.ok()?)?;
             }
             Kind::Gap { pattern } => self.interrupt_one(pattern, bytes),
             Kind::Restart => {
@@ -165,7 +128,7 @@ impl Topics {
         Some(())
     }
 
-    fn on_bare_frame(&self, peer: &Peer, frame: &Frame<'_>) -> Option<()> {
+    fn on_item_frame(&self, peer: &Peer, frame: &Frame<'_>) -> Option<()> {
         match frame {
             Frame::Published { topic, message } => {
                 self.deliver(topic, message, Some(peer.process));

@@ -35,8 +35,6 @@ pub(super) struct Outbox {
     /// The subscriptions with a gap that was not sent yet. That gap stands for later losses too.
     gaps: BTreeSet<Subscription>,
     route: Option<Route>,
-    /// True if the process reads no envelopes. It gets each frame once, and hears of no gap.
-    is_plain: bool,
 }
 
 impl Outbox {
@@ -51,10 +49,6 @@ impl Outbox {
 
     pub(super) fn route(&self) -> Option<&Route> {
         self.route.as_ref()
-    }
-
-    pub(super) fn is_plain(&self) -> bool {
-        self.is_plain
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -109,11 +103,6 @@ impl Outbox {
         }
     }
 
-    pub(super) fn set_plain(&mut self) {
-        self.is_plain = true;
-        self.go_back();
-    }
-
     fn go_back(&mut self) {
         self.attempt += 1;
         self.sent = 0;
@@ -122,9 +111,6 @@ impl Outbox {
     }
 
     fn send_items(&mut self) {
-        if self.is_plain {
-            return self.send_plain();
-        }
         while self.route.is_some()
             && self.in_flight < WINDOW
             && let Some((kind, bytes)) = self.items.get(self.sent)
@@ -136,23 +122,6 @@ impl Outbox {
             self.sent += 1;
             self.in_flight += size(bytes);
         }
-    }
-
-    fn send_plain(&mut self) {
-        let Some(Route { link, .. }) = &self.route else { return };
-        for (kind, frame) in &self.items {
-            let write = |out: &mut Vec<u8>| out.extend_from_slice(frame);
-            match kind {
-                Kind::Message => {
-                    let mut packet = Vec::new();
-                    tombolo_wire::packet(&mut packet, write);
-                    link.publish(packet);
-                }
-                Kind::Control => _ = link.topics.push_message(write),
-                Kind::Gap { .. } | Kind::Restart => {}
-            }
-        }
-        self.release(self.next());
     }
 
     /// Sends a step, if the process is in reach. It may be lost on its way.

@@ -22,7 +22,7 @@ impl PartialEq for Route {
     }
 }
 
-/// The links of a process, to those that read envelopes.
+/// The links of a process.
 #[derive(Default)]
 struct Links {
     version: u64,
@@ -67,19 +67,12 @@ impl Routes {
     }
 
     pub(super) fn linked(&mut self, link: &Arc<Link>) {
-        self.own.send(self.me, link);
-        let neighbour = Neighbour { link: Arc::clone(link), told: BTreeMap::new() };
-        self.neighbours.insert(link.incarnation.0, neighbour);
-        self.is_stale = true;
-    }
-
-    /// Offers a link to the other nodes, because its peer reads envelopes.
-    pub(super) fn offer(&mut self, link: &Arc<Link>) {
         let peer = link.incarnation.0;
-        if self.neighbours.get(&peer).is_some_and(|known| Arc::ptr_eq(&known.link, link)) {
+        let neighbour = Neighbour { link: Arc::clone(link), told: BTreeMap::new() };
+        if self.neighbours.insert(peer, neighbour).is_none() {
             self.own.to.push(peer);
-            self.announce();
         }
+        self.announce();
     }
 
     pub(super) fn unlinked(&mut self, peer: u64) {
@@ -145,8 +138,7 @@ impl Routes {
     /// cluster there are none.
     pub(super) fn pass_on(&mut self) {
         let Some(in_reach) = self.untold.take() else { return };
-        let offered = self.neighbours.iter_mut().filter(|(peer, _)| self.own.to.contains(peer));
-        for (peer, Neighbour { link, told }) in offered {
+        for (peer, Neighbour { link, told }) in &mut self.neighbours {
             // The neighbour forgets a process that is out of reach.
             told.retain(|of, _| in_reach.contains(of));
             for (of, links) in in_reach.iter().filter_map(|of| self.others.get_key_value(of)) {

@@ -3,9 +3,18 @@
 use crate::common::{builder, content, equal, tables, until, whole};
 use std::path::Path;
 use tombolo::admin::AdminError;
-use tombolo::{Consistency, Definition, Node, NodeBuilder, Table};
+use tombolo::{Node, NodeBuilder};
 use tombolo_platform::disk;
 use tombolo_world::{apply, simulated};
+
+/// The protocol version of this release, and that of the simulated next release.
+const CURRENT: u16 = *Node::PROTOCOLS.end();
+const NEXT: u16 = CURRENT + 1;
+
+/// Makes a node behave like the next release, which speaks the current version and its own.
+fn next_release(node: NodeBuilder) -> NodeBuilder {
+    node.simulate_protocols(CURRENT..=NEXT)
+}
 
 /// Restarts the nodes one after the other, with the settings that `change` makes. Each must have
 /// all records before the next one stops.
@@ -110,11 +119,8 @@ async fn a_new_node_learns_the_release_of_every_member_even_of_one_that_is_down(
 
 #[apply(simulated)]
 async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
-    let (lowest, highest) = Node::PROTOCOLS.into_inner();
     let dir = Path::new("/data");
-    disk::create_dir(dir, 0o700).unwrap();
-    disk::save(&dir.join("level"), format!("{lowest}\n").as_bytes()).unwrap();
-    let first = builder("stays").data_dir(dir).start().await.unwrap();
+    let first = next_release(builder("stays")).data_dir(dir).start().await.unwrap();
     let goes = builder("goes").join([first.status().address]).start().await.unwrap();
     whole(&[first.clone(), goes.clone()]).await;
     goes.leave().await;
@@ -125,12 +131,12 @@ async fn a_member_that_left_before_the_others_restarted_holds_up_the_finish() {
     first.leave().await;
     drop(first);
 
-    let second = builder("stays").data_dir(dir).start().await.unwrap();
+    let second = next_release(builder("stays")).data_dir(dir).start().await.unwrap();
     let names_it = |error: AdminError| error.to_string().contains("release of goes");
     until("the finish is refused", || second.admin().finish_upgrade().is_err_and(names_it)).await;
     assert!(second.status().members.iter().any(|member| member.name == "goes"));
     second.admin().forget("goes").unwrap();
-    assert_eq!(second.admin().finish_upgrade(), Ok(highest));
+    assert_eq!(second.admin().finish_upgrade(), Ok(NEXT));
 }
 
 #[tokio::test]
@@ -138,42 +144,107 @@ async fn a_node_does_not_start_at_a_level_that_its_release_lacks() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("level");
     let start = || builder("n1").data_dir(dir.path()).start();
-    let (lowest, highest) = Node::PROTOCOLS.into_inner();
     for (level, remedy) in [
-        ((highest + 1).to_string(), "start that release"),
-        ((lowest - 1).to_string(), "tombolo upgrade finish"),
+        (NEXT.to_string(), "start that release"),
+        ("15".to_owned(), "tombolo backup"),
+        ("16".to_owned(), "tombolo backup"),
         (String::new(), "from another node"),
     ] {
         std::fs::write(&file, &level).unwrap();
         let error = start().await.unwrap_err().to_string();
         assert!(error.contains(remedy), "{error}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), level);
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+    }
+    std::fs::write(&file, CURRENT.to_string()).unwrap();
+    let two_releases_later = builder("n1").simulate_protocols(NEXT..=NEXT + 1);
+    let error = two_releases_later.data_dir(dir.path()).start().await.unwrap_err().to_string();
+    assert!(error.contains("tombolo upgrade finish"), "{error}");
+}
+
+#[tokio::test]
+async fn any_single_file_of_an_old_release_makes_the_start_fail_without_a_change() {
+    let names = "lock removed sites strict tables.dropped t-01.snapshot t-01.snapshot.tmp";
+    for name in names.split(' ') {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(name);
+        std::fs::write(&file, "old").unwrap();
+        let error = builder("n1").data_dir(dir.path()).start().await.unwrap_err().to_string();
+        assert!(error.contains("tombolo backup") && error.contains("tombolo restore"), "{error}");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "old");
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_new_node_keeps_to_the_level_of_an_older_cluster() {
-    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let files = dirs.each_ref().map(|dir| dir.path().join("level"));
-    let lowest = *Node::PROTOCOLS.start();
-    let new = builder("new").data_dir(dirs[0].path()).start().await.unwrap();
-    assert!(!files[0].exists());
-    std::fs::write(&files[1], format!("{lowest}\n")).unwrap();
-    let old = builder("old").join([new.status().address]).data_dir(dirs[1].path());
-    let old = old.start().await.unwrap();
-    until("they are linked", || !new.status().links.is_empty()).await;
-    assert_eq!([new.status().level, old.status().level], [lowest; 2]);
-    assert_eq!(std::fs::read(&files[0]).unwrap(), std::fs::read(&files[1]).unwrap());
+async fn a_directory_with_only_unrelated_files_is_new() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("lost+found")).unwrap();
+    let _node = builder("n1").data_dir(dir.path()).start().await.unwrap();
+    assert_eq!(std::fs::read_to_string(dir.path().join("level")).unwrap(), format!("{CURRENT}\n"));
 }
 
 #[tokio::test]
-async fn a_zonal_table_needs_a_finished_upgrade() {
+async fn a_directory_that_was_emptied_under_a_running_node_is_not_taken_for_an_old_one() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("level"), "15\n").unwrap();
-    let node = builder("n1").zone("eu/a").data_dir(dir.path()).start().await.unwrap();
-    let zonal = || Definition::<Table<u64, u64>>::new("sessions").consistency(Consistency::Zonal);
-    let error = node.open(zonal()).await.unwrap_err().to_string();
-    assert!(error.contains("consistency=zonal") && error.contains("upgrade finish"), "{error}");
-    node.admin().finish_upgrade().unwrap();
-    node.open(zonal()).await.unwrap().insert(&1, &2).await.unwrap();
+    let start = || builder("n1").data_dir(dir.path()).start();
+    let node = start().await.unwrap();
+    std::fs::remove_file(dir.path().join("level")).unwrap();
+    tables(std::slice::from_ref(&node), "t").await[0].insert(b"k", b"v", None).unwrap();
+    node.leave().await;
+    assert_eq!(content(&start().await.unwrap().raw_table("t").unwrap()).len(), 1);
+}
+
+/// Starts a node that must be refused by `cluster`, and waits until both sides show the `advice`.
+async fn assert_refused(cluster: &Node, node: NodeBuilder, advice: &str) {
+    let refused = node.join([cluster.status().address]).start().await.unwrap();
+    let shows_advice =
+        |node: &Node| node.status().refusals.iter().any(|refusal| refusal.reason.contains(advice));
+    until("both sides show the refusal", || shows_advice(cluster) && shows_advice(&refused)).await;
+    assert!(refused.status().links.is_empty());
+}
+
+#[apply(simulated)]
+async fn a_node_of_an_old_release_is_refused_whichever_side_dials() {
+    let old_release = |name| builder(name).simulate_protocols(15..=16);
+    let new = builder("new").start().await.unwrap();
+    assert_refused(&new, old_release("dials"), "tombolo backup").await;
+    let old = old_release("old").start().await.unwrap();
+    assert_refused(&old, builder("dials"), "tombolo backup").await;
+}
+
+#[apply(simulated)]
+async fn a_cluster_rolls_to_the_next_release_and_back_until_the_upgrade_is_finished() {
+    let dir = |name: &str| Path::new("/data").join(name);
+    let saved_level = |name: &str| disk::read_to_string(dir(name).join("level")).unwrap();
+    let levels = |nodes: &[Node]| nodes.iter().map(|node| node.status().level).collect::<Vec<_>>();
+    let mut nodes = filled(|node| node).await;
+
+    // A mixed cluster keeps the old version, and any node can go back.
+    restart(&mut nodes, 0, |node| next_release(node).data_dir(dir("n1"))).await;
+    restart(&mut nodes, 0, |node| node.data_dir(dir("n1"))).await;
+    restart(&mut nodes, 0, |node| next_release(node).data_dir(dir("n1"))).await;
+    restart(&mut nodes, 1, |node| next_release(node).data_dir(dir("n2"))).await;
+    let names_n3 = |error: AdminError| error.to_string().contains(": n3 has release");
+    let all_refuse = || nodes.iter().all(|it| it.admin().finish_upgrade().is_err_and(names_n3));
+    until("the finish is refused because of n3", all_refuse).await;
+    assert_eq!(levels(&nodes), [CURRENT; 3]);
+
+    // Only the operator raises the version, even if all nodes speak the next one.
+    restart(&mut nodes, 2, next_release).await;
+    assert_eq!(levels(&nodes), [CURRENT; 3]);
+    assert_eq!(saved_level("n2"), format!("{CURRENT}\n"));
+    until("the finish succeeds", || nodes[0].admin().finish_upgrade() == Ok(NEXT)).await;
+    until("all nodes follow", || levels(&nodes) == [NEXT; 3]).await;
+    assert_eq!([saved_level("n1"), saved_level("n2")], [NEXT; 2].map(|it| format!("{it}\n")));
+
+    // A node without files learns the version in the handshake.
+    restart(&mut nodes, 2, next_release).await;
+    assert_eq!(levels(&nodes), [NEXT; 3]);
+
+    // The old release can neither join nor use the files any more.
+    assert_refused(&nodes[0], builder("n4"), "release by release").await;
+    nodes[1].leave().await;
+    let error = builder("n2").data_dir(dir("n2")).start().await.unwrap_err().to_string();
+    assert!(error.contains("start that release"), "{error}");
 }

@@ -85,13 +85,9 @@ impl<T: Tables> Node<T> {
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
-        // A declaration that was never in use gives way, as it does to that of a peer. An empty
-        // table gives way to a strict one, whose log cannot leave it out.
+        // A declaration that was never in use gives way, as it does to that of a peer.
         let is_unused = |known: &Declared| {
-            let is_empty =
-                || declaration.is_strict() && self.cx.catalog.with(id, |it| it.is_empty());
-            !known.declaration.can_become(&declaration)
-                && (!known.epochs.is_settled() || is_empty())
+            !known.declaration.can_become(&declaration) && !known.epochs.is_settled()
         };
         if self.cx.catalog.get(id).is_some_and(is_unused) {
             self.remove_table(id);
@@ -213,22 +209,18 @@ impl<T: Tables> Node<T> {
     }
 
     fn add_table(&mut self, now: Millis, name: &str, declaration: &Declaration, epochs: &Epochs) {
+        assert!(!declaration.is_strict(), "strict tables belong to the Raft log");
         let id = self.cx.add_table(now, name, declaration, epochs);
         self.replication.add(id);
         self.leaders.add(id);
     }
 
     fn remove_table(&mut self, id: TableId) {
-        self.end_work_on(id);
-        self.cx.catalog.remove(id);
-    }
-
-    /// Ends the syncs and the requests of a table.
-    pub(super) fn end_work_on(&mut self, id: TableId) {
         self.leaders.remove(id, &mut self.cx.effects);
         self.holds.remove(id);
         self.replication.remove(id);
         self.cx.attention.remove(id);
+        self.cx.catalog.remove(id);
     }
 
     pub(super) fn on_declare(
@@ -243,20 +235,24 @@ impl<T: Tables> Node<T> {
         if let Err(error) = declaration.check() {
             return self.refuse_peer(from, base, error);
         }
+        // Only the Raft log creates strict tables, so a correct peer never declares one.
+        if declaration.is_strict() {
+            return;
+        }
         // The peer has not learned yet that the table was dropped.
-        if generation < self.generation(base) || self.is_for_the_log(declaration) {
+        if generation < self.generation(base) {
             return;
         }
         self.learn_drop(None, &Dropped { name: base.into(), generations: generation });
         let id = self.id_of(base);
         let is_new = !self.cx.catalog.has(id);
-        let gives_way = is_new && self.logged.has(base) && !epochs.is_settled();
-        if gives_way || self.has_strict_in_place_of(id, declaration) {
+        if is_new && self.logged.has(base) && !epochs.is_settled() {
             // The strict table may have been dropped already, further on in the log.
-            self.logged.set_aside(from, name, declaration, epochs);
-            if is_new {
-                return;
-            }
+            return self.logged.set_aside(from, name, declaration, epochs);
+        }
+        // Ids are hashes, so a hostile peer can choose a name that has the id of a strict table.
+        if is_new && self.cx.catalog.host().is_taken(id) {
+            return;
         }
         if is_new && self.cx.catalog.len() >= MOST_TABLES {
             return self.refuse_peer(from, base, DeclarationError::NoRoom { most: MOST_TABLES });

@@ -28,7 +28,7 @@ impl<T: Tables> Node<T> {
         let admission = match cache.filter(is_open) {
             Some(cache) if stalls == 0 => Some(Admission::Evicting(cache)),
             _ if missing == 0 && stalls < MOST_STALLS => Some(Admission::Pruned { stalls }),
-            _ if missing == 0 || memory.is_some_and(|it| !it.may_hold) => Some(Admission::Forced),
+            _ if missing == 0 => Some(Admission::Forced),
             _ => None,
         };
         if let Some(admission) = admission.filter(|_| !is_held) {
@@ -48,7 +48,7 @@ impl<T: Tables> Node<T> {
     /// Holds a table apart from `peer`, which lacks `missing` bytes to merge it.
     pub(super) fn on_full(&mut self, now: Millis, peer: Incarnation, id: TableId, missing: u64) {
         let is_news = missing > 0 || self.holds.is_short(peer, id);
-        if is_news && self.shares(peer, id) && !self.cx.catalog[id].declaration.is_strict() {
+        if is_news && self.shares(peer, id) {
             self.stop_replicating(peer, id);
             self.holding(now).on_full(peer, id, missing);
         }
@@ -64,8 +64,7 @@ impl<T: Tables> Node<T> {
     /// if it can evict at all, because the keys that arrive count too.
     fn cache_for(&self, id: TableId, missing: u64) -> Option<TableId> {
         let catalog = &self.cx.catalog;
-        let others = catalog.iter().filter(|(_, known)| !known.declaration.is_strict());
-        let largest = || others.map(|(id, _)| (catalog.host().evictable(id), id)).max();
+        let largest = || catalog.iter().map(|(id, _)| (catalog.host().evictable(id), id)).max();
         let other = || largest().filter(|(bytes, _)| *bytes > missing).map(|(_, id)| id);
         (catalog.host().evictable(id) > 0).then_some(id).or_else(other)
     }

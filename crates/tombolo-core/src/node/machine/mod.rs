@@ -3,7 +3,6 @@
 //! Ids of tables that come from outside are checked here. The parts rely on their being declared.
 
 mod declarations;
-mod level15;
 mod memory;
 mod opening;
 mod operations;
@@ -36,8 +35,6 @@ pub struct Node<T> {
     meetings: Meetings,
     membership: Membership,
     logged: Logged,
-    /// True once the log owns the strict tables.
-    has_released: bool,
 }
 
 impl<T: Tables> Node<T> {
@@ -50,7 +47,6 @@ impl<T: Tables> Node<T> {
             meetings: Meetings::default(),
             membership: Membership::new(&settings),
             logged: Logged::default(),
-            has_released: false,
             cx: Context::new(settings, host, now),
         }
     }
@@ -227,14 +223,12 @@ impl<T: Tables> Node<T> {
         // Before the reports, which may be about members that a peer has not heard of.
         self.membership.tell(&mut self.cx);
         let awake = self.cx.attention.attend();
-        let is_synced = |id: &TableId| !self.cx.catalog[*id].declaration.is_strict();
-        let synced: Vec<TableId> = awake.iter().copied().filter(is_synced).collect();
-        let rivals = self.holding(now).tell_rivals(&synced);
+        let rivals = self.holding(now).tell_rivals(&awake);
         let is_short = |peer, id| self.holds.is_short(peer, id);
-        self.replication.tick(&mut self.cx, now, &synced, is_short, &rivals);
+        self.replication.tick(&mut self.cx, now, &awake, is_short, &rivals);
         self.holding(now).tick(&awake);
         if self.cx.attention.begin_round(now, self.cx.settings.report_interval) {
-            self.replication.report(&mut self.cx, now, &synced);
+            self.replication.report(&mut self.cx, now, &awake);
             awake.into_iter().for_each(|table| self.end_turn(table));
         }
     }
@@ -246,7 +240,6 @@ impl<T: Tables> Node<T> {
             catalog.iter().all(|(id, known)| {
                 // Tables that are kept apart or declared differently send the peer nothing.
                 known.mismatches.contains_key(&peer)
-                    || known.declaration.is_strict()
                     || self.holds.has(peer, id)
                     || self.replication[id].has_peer(peer)
                         && catalog.with(id, |table| table.has_caught_up(peer))

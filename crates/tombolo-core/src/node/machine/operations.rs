@@ -97,7 +97,7 @@ impl<T: Tables> Node<T> {
     /// Pauses a table on this node ([`Table::pause`](crate::Table::pause)). No peer counts as
     /// synced any more.
     pub fn pause(&mut self, id: TableId) {
-        if self.cx.catalog.get(id).is_some_and(|known| !known.declaration.is_strict()) {
+        if self.cx.catalog.has(id) {
             self.replication.pause(&self.cx, id);
             self.cx.wake(id);
         }

@@ -203,7 +203,6 @@ impl<T: Tables> Node<T> {
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
         self.cx.catalog.iter().all(|(id, known)| {
             !known.writable
-                || known.declaration.is_strict()
                 || known.mismatches.contains_key(&peer)
                 || self.holds.has(peer, id)
                 || self.cx.is_paused(id)
@@ -219,8 +218,7 @@ impl<T: Tables> Node<T> {
     /// Call this only once: while other nodes write, no peer's report ever covers the latest
     /// `seen`.
     pub fn unshared(&self) -> Unshared {
-        let open =
-            self.cx.catalog.iter().filter(|(_, it)| it.writable && !it.declaration.is_strict());
+        let open = self.cx.catalog.iter().filter(|(_, it)| it.writable);
         open.map(|(id, _)| (id, self.cx.catalog.with(id, |table| table.seen()))).collect()
     }
 

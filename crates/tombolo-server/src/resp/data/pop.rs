@@ -46,7 +46,7 @@ impl Pop {
         args: Args<'_>,
     ) -> Result<Pop, Failure> {
         session.hold(3 * args.size() + PLACE * wait.keys.len())?;
-        session.ticket = wait.line.and_then(|_| session.new_ticket());
+        session.ticket = wait.line.map(|_| session.new_ticket());
         let table = session.table.clone();
         let watch = table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
         let watch = watch.in_line(wait.line.filter(|_| !wait.takes_over));

@@ -70,7 +70,7 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
         let text = "WRONGTYPE the other database is kind=bag or is typed";
         return Err(Failure::other(text));
     }
-    let held = if transfer.moves { hold(session, from).await? } else { None };
+    let held = if transfer.moves { Some(hold(session, from).await?) } else { None };
     let mut holding = pin!(async {
         match &held {
             Some(place) => place.keep_holding(from).await,
@@ -92,17 +92,16 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
 }
 
 /// Makes the other writers of a key wait, once no other move does so.
-async fn hold(session: &Session, key: &[u8]) -> Result<Option<Place>, Failure> {
-    while let Some(ticket) = session.new_ticket() {
-        let held = Place::hold(session.table.clone(), ticket, key).await;
+async fn hold(session: &Session, key: &[u8]) -> Result<Place, Failure> {
+    loop {
+        let held = Place::hold(session.table.clone(), session.new_ticket(), key).await;
         let refusal =
             |_| Failure::other("TRYAGAIN the cluster has not answered; the key was not moved");
         match held.map_err(refusal)? {
             None => sleep(Duration::from_millis(2)).await,
-            held => return Ok(held),
+            Some(place) => return Ok(place),
         }
     }
-    Ok(None)
 }
 
 /// Returns true if the key was transferred, and `None` if it has changed meanwhile.

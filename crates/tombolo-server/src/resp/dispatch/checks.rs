@@ -8,7 +8,6 @@ use tombolo_redis::spec::{
     ADMIN, AT_ONCE, Done, FLUSHES, LISTENING, NO_AUTH, READ, READS_TIME, Spec, WRITE,
 };
 
-use crate::level15;
 use crate::resp::commands::row::Run;
 use crate::resp::commands::{check_on_sentinel, row_of, run_of};
 use crate::resp::session::Session;
@@ -48,7 +47,6 @@ pub(super) fn check(
     if spec.has(READ | WRITE) {
         session.check_open()?;
         session.check_not_typed()?;
-        level15::check_command(&session.shared.node, spec)?;
         check_arrived(&session.shared, spec, args)?;
     }
     Ok(())

@@ -19,7 +19,6 @@ use super::ending::{Step, conclude, observe, received};
 use super::exec::Exec;
 use super::queueing::{begin_transaction, queue};
 use super::results::Results;
-use crate::level15::{check_command, may_lead_at_level_15};
 use crate::resp::commands::row::Run;
 use crate::resp::commands::run_of;
 use crate::resp::data::{Pace, ask_leader, header, pass_on, read, script_header};
@@ -145,7 +144,6 @@ impl Pipeline {
         if self.open.is_some() && !spec.has(READ | WRITE)
             || matches!(spec.route(args), Route::Transfer(_))
             || begins_long(session, spec, args)
-            || check_command(&session.shared.node, spec).is_err()
             || check_arrived(&session.shared, spec, args).is_err()
         {
             return false;
@@ -256,8 +254,7 @@ impl Pipeline {
 
     /// Encodes the commands that travel, behind those of the session's transaction.
     fn call(&self, session: &Session, protocol: Protocol, pace: Pace) -> Call {
-        let brings_texts = pace == Pace::Long || may_lead_at_level_15(&session.shared.node);
-        let source = if brings_texts { Stored::source } else { Stored::reference };
+        let source = if pace == Pace::Long { Stored::source } else { Stored::reference };
         let rights = self.stored.as_ref().map(|_| session.rights());
         let header = match rights.as_ref().zip(self.stored.as_ref()) {
             None => header(session, protocol),

@@ -3,7 +3,7 @@
 //! The table reports only changes of single records. Clients expect one `del` or `expired` event
 //! for the whole key.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tombolo::raw::RawTable;
@@ -16,8 +16,8 @@ use super::notices::{EXPIRED, Name};
 /// The collections of a table that are expiring or losing members.
 #[derive(Default)]
 pub(super) struct Endings {
-    /// Keys whose lifetime has ended and is not deleted yet. True once the expiry was reported.
-    expired: HashMap<Arc<[u8]>, bool>,
+    /// Keys that were reported as expired, and whose remaining records are not deleted yet.
+    expired: HashSet<Arc<[u8]>>,
     /// Strings that were reported as expired, and of which nothing is left. The end of their
     /// increments may be among the changes that are not read yet.
     freed: HashSet<Arc<[u8]>>,
@@ -50,12 +50,12 @@ impl Endings {
         let is_string = subject.aspect == Aspect::String;
         if let WatchEvent::Delete { expires, .. } = event {
             let is_over = is_string && expires.is_some_and(|at| notices::has_passed(table, at));
-            if let Some(is_reported) = self.expired.get_mut(key) {
-                return if std::mem::replace(is_reported, true) { &[] } else { EXPIRED };
+            if self.expired.contains(key) {
+                return &[];
             }
             // The increments of a number that was set go after it.
             if is_over && table.look(|at| at.has_remains(key)) {
-                self.expired.insert(Arc::clone(key), true);
+                self.expired.insert(Arc::clone(key));
             } else if is_over {
                 self.freed.insert(Arc::clone(key));
             }
@@ -95,7 +95,6 @@ impl Endings {
     ) -> &'static [Name] {
         // A sync brings back a freed lifetime if the peer has not swept its fields yet (rule 18).
         if let WatchEvent::Insert { value, .. } = event
-            && !subject.is_removal(value)
             && table.look(|at| at.is_outlived(key, value))
         {
             return &[];
@@ -104,25 +103,18 @@ impl Endings {
         let was_reported = self.written(key);
         let report = if was_reported { &[] } else { EXPIRED };
         if matches!(event, WatchEvent::Shown { .. }) {
-            self.expired.insert(Arc::clone(key), true);
+            self.expired.insert(Arc::clone(key));
             return report;
         }
         let (WatchEvent::Insert { value, .. } | WatchEvent::Update { value, .. }) = event else {
             return &[];
         };
-        if subject.is_removal(value) {
-            // At level 15 the leader confirms the end, also that of a deleted collection. Report an
-            // expiry only if records remain, or else when the delete of one follows.
-            let has_remains = table.look(|at| at.has_remains(key));
-            self.expired.insert(Arc::clone(key), has_remains || was_reported);
-            return if has_remains { report } else { &[] };
-        }
         if subject.expiry(value).is_some() { &[(b'g', "expire")] } else { &[] }
     }
 
     /// Notes that a command has written `key`. Returns true if it was reported as expired.
     fn written(&mut self, key: &[u8]) -> bool {
-        self.freed.remove(key) | (self.expired.remove(key) == Some(true))
+        self.freed.remove(key) | self.expired.remove(key)
     }
 
     /// Notes that a transaction with announcements has written `key`.
@@ -177,7 +169,7 @@ impl Endings {
         self.refilled.remove(key);
         // A hash whose fields have all expired does not expire once more.
         if table.look(|at| at.has_lifetime(key)) {
-            self.expired.insert(Arc::clone(key), true);
+            self.expired.insert(Arc::clone(key));
         }
     }
 

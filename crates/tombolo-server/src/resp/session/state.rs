@@ -21,7 +21,6 @@ use super::wanted::Wanted;
 use super::watches::Watches;
 use super::writes::Writes;
 use crate::databases::Selected;
-use crate::level15::may_lead_at_level_15;
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::{Activity, ClientInfo};
@@ -144,20 +143,15 @@ impl Session {
     #[inline]
     pub(crate) fn manners(&self) -> Manners {
         let Session { table_number: table, ticket, yields, .. } = *self;
-        match may_lead_at_level_15(&self.shared.node) {
-            true => Manners::default(),
-            false => {
-                let user = self.login.number;
-                Manners { yields, table, user, ticket, ..self.announcing(Announces::Commands) }
-            }
-        }
+        let user = self.login.number;
+        Manners { yields, table, user, ticket, ..self.announcing(Announces::Commands) }
     }
 
     /// Returns manners that only make announcements, if anybody wants them.
     #[inline]
     pub(crate) fn announcing(&self, announces: Announces) -> Manners {
         let classes = self.shared.notifier.notices.classes();
-        match classes.any() && !may_lead_at_level_15(&self.shared.node) {
+        match classes.any() {
             true => Manners { announces, unwanted: classes.unwanted(), ..Manners::default() },
             false => Manners::default(),
         }
@@ -171,11 +165,9 @@ impl Session {
         if wants_one && node.leader() != node.name() { "slave" } else { "master" }
     }
 
-    /// Returns a ticket without a rank. `None` while the leader may not know tickets.
-    pub(crate) fn new_ticket(&self) -> Option<Ticket> {
-        let ticket =
-            || Ticket { rank: None, node: self.shared.node_number, id: tombolo_platform::random() };
-        (!may_lead_at_level_15(&self.shared.node)).then(ticket)
+    /// Returns a ticket without a rank.
+    pub(crate) fn new_ticket(&self) -> Ticket {
+        Ticket { rank: None, node: self.shared.node_number, id: tombolo_platform::random() }
     }
 
     /// The row of the command that is running.

@@ -19,10 +19,18 @@ fn not_tombolo() {
 #[test]
 fn another_protocol() {
     says(
-        Refusal::Protocol { ours: 1, theirs: 2 },
-        "the protocol versions differ: the refusing node speaks 1, the refused node 2; upgrade \
+        Refusal::Protocol { ours: 17, theirs: 18 },
+        "the protocol versions differ: the refusing node speaks 17, the refused node 18; upgrade \
          the node with the lower one, release by release, with `tombolo upgrade finish` after each",
     );
+}
+
+#[test]
+fn a_release_before_0_4_0_on_either_side_is_told_to_use_a_backup() {
+    for (ours, theirs) in [(17, 15), (17, 16), (16, 17)] {
+        let text = Refusal::Protocol { ours, theirs }.to_string();
+        assert!(text.ends_with(crate::hello::MOVE_DATA_BY_BACKUP), "{text}");
+    }
 }
 
 #[test]

@@ -44,7 +44,7 @@ impl Engine {
         let link = Arc::new(link);
         tracing::info!(peer = link.peer.name, address, "linked");
         self.forget_name_refusal(Duration::ZERO);
-        self.upgrade.meet(&self.links, level, profile.is_new);
+        self.upgrade.follow(&self.links, level);
         let site = profile.site().to_owned();
         self.membership.set_profile(&link.peer.name, Some(profile));
         // Add the link to the mesh first, because the effects of `Linked` send messages on it.

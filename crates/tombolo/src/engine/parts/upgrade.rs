@@ -1,11 +1,20 @@
-//! Rolling upgrades: the releases of the members, and the level of the cluster.
+//! Rolling upgrades: which protocol version the cluster writes, and which releases its members run.
 //!
-//! The level is the version of the protocol that a node writes. It only grows: by the operator's
-//! call on one node, and from there over the links. A node reads every version of its release at
-//! all times, so the nodes need not change over at the same moment.
+//! During a rolling upgrade two releases run in one cluster. Suppose that the old release speaks
+//! version 17, and the new one speaks 17 and 18. If an upgraded node wrote version 18 at once, the
+//! other nodes could not read its messages, and the node could not go back to the old release.
 //!
-//! A new cluster has the highest level, but writes the lowest until it first needs more. So a node
-//! without files can still join a cluster of the release before.
+//! Each node therefore reads every version of its release, but writes only one, the *level*. The
+//! level stays 17 until the operator runs `tombolo upgrade finish` on some node. That node checks
+//! that every member has announced version 18, and raises its own level. The other nodes follow
+//! when they learn of the higher level over a link, so they need not change at the same moment.
+//!
+//! Invariants:
+//!
+//! - The level only grows, and is always a version that this release speaks.
+//! - A new level is saved in the data directory before the node writes anything at that level.
+//! - A node without files starts at the lowest version of its release, so joining a cluster never
+//!   raises the level of that cluster.
 
 use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
@@ -15,13 +24,13 @@ use crate::patience::aside;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
 use std::sync::atomic::Ordering::{Acquire, Release as Publish};
-use std::sync::atomic::{AtomicBool, AtomicU16};
 use tombolo_core::{Incarnation, JoinState, Known, Members};
 use tombolo_platform::disk;
-use tombolo_wire::hello::{OLDEST_PROTOCOL, PROTOCOL};
 use tombolo_wire::{Release, Releases};
 
 /// Name of this release.
@@ -35,36 +44,16 @@ pub(crate) struct Upgrade {
     me: Incarnation,
     /// The level, which the handshakes read too.
     level: Arc<AtomicU16>,
-    /// Says if the cluster is new. The handshakes read it too.
-    is_new: Arc<AtomicBool>,
+    /// The protocol versions of this release.
+    speaks: RangeInclusive<u16>,
     /// Releases of the other members. A process never changes its release.
     heard: Mutex<BTreeMap<Incarnation, Release>>,
     /// The data directory. The lock is held while the level is raised.
     dir: Mutex<Option<PathBuf>>,
 }
 
-/// Reads the level from its file. A node of a new cluster has none.
-pub(crate) fn read_level(file: &Path) -> Result<Option<u16>, String> {
-    if !disk::exists(file) {
-        return Ok(None);
-    }
-    let text = disk::read(file).map_err(|error| format!("{error}. Check the owner of the file"))?;
-    let Ok(level) = String::from_utf8_lossy(&text).trim().parse() else {
-        return Err("it holds no number. Copy it from another node".to_owned());
-    };
-    let remedy = match level {
-        OLDEST_PROTOCOL..=PROTOCOL => return Ok(Some(level)),
-        ..OLDEST_PROTOCOL => "Start the release before, and run `tombolo upgrade finish` first",
-        _ => "The upgrade to a newer release was finished, so start that release",
-    };
-    Err(format!(
-        "the cluster is at protocol level {level}, and Tombolo {RELEASE} speaks {OLDEST_PROTOCOL} \
-         to {PROTOCOL}. {remedy}"
-    ))
-}
-
 /// Writes the level, so that a power cut leaves either the old or the new one.
-fn keep(dir: &Path, level: u16) -> io::Result<()> {
+pub(crate) fn save_level(dir: &Path, level: u16) -> io::Result<()> {
     disk::save(&dir.join(FILE), format!("{level}\n").as_bytes())
 }
 
@@ -91,12 +80,14 @@ fn finishing_level(level: u16, members: &[(String, Option<Release>)]) -> Result<
 impl Upgrade {
     pub(in crate::engine) fn new(local: &Local) -> Upgrade {
         let level = Arc::clone(&local.level);
-        let known = OLDEST_PROTOCOL..=PROTOCOL;
-        assert!(known.contains(&level.load(Acquire)), "a node starts at a level that it speaks");
+        assert!(
+            local.speaks.contains(&level.load(Acquire)),
+            "a node starts at a level that it speaks"
+        );
         Upgrade {
             me: local.id.incarnation(),
             level,
-            is_new: Arc::clone(&local.is_new),
+            speaks: local.speaks.clone(),
             heard: Mutex::default(),
             dir: Mutex::default(),
         }
@@ -107,26 +98,23 @@ impl Upgrade {
         self.level.load(Acquire)
     }
 
-    /// Returns true while the cluster has no level yet.
-    pub(crate) fn is_new(&self) -> bool {
-        self.is_new.load(Acquire)
-    }
-
-    /// Returns the highest level whose features can be used.
-    pub(crate) fn usable_level(&self) -> u16 {
-        if self.is_new() { PROTOCOL } else { self.level() }
-    }
-
     /// Keeps the level in the data directory from now on.
     pub(crate) fn keep_level_in(&self, dir: PathBuf) {
         *self.dir.lock() = Some(dir);
     }
 
-    /// Takes the level of a peer that is about to be linked, unless its cluster is new.
-    pub(in crate::engine) fn meet(&self, links: &Links, level: u16, is_new: bool) {
-        if !is_new && let Err(error) = self.raise(links, level) {
-            // A cluster that stayed new would later raise its level without the operator.
-            self.is_new.store(false, Publish);
+    /// Writes the file `level` again if it is missing, for example because the data directory was
+    /// emptied while the node ran. The next start would otherwise take the new snapshots for those
+    /// of an old release. Blocks.
+    pub(crate) fn replace_missing_file(&self) -> io::Result<()> {
+        let dir = self.dir.lock();
+        let lacking = dir.as_deref().filter(|dir| !disk::exists(&dir.join(FILE)));
+        lacking.map_or(Ok(()), |dir| save_level(dir, self.level()))
+    }
+
+    /// Adopts the level of a peer, if that is higher than the level of this node.
+    pub(in crate::engine) fn follow(&self, links: &Links, level: u16) {
+        if let Err(error) = self.raise(links, level) {
             tracing::error!("{error}");
         }
     }
@@ -135,7 +123,11 @@ impl Upgrade {
     pub(crate) fn release_of(&self, process: Incarnation) -> Option<Release> {
         if process == self.me {
             let name = RELEASE.to_owned();
-            return Some(Release { name, lowest: OLDEST_PROTOCOL, highest: PROTOCOL });
+            return Some(Release {
+                name,
+                lowest: *self.speaks.start(),
+                highest: *self.speaks.end(),
+            });
         }
         self.heard.lock().get(&process).cloned()
     }
@@ -144,7 +136,7 @@ impl Upgrade {
     /// that includes those which left before this node started: they may return with any release.
     pub(crate) fn listed(&self, members: &Members) -> Vec<Known> {
         let mut all: Vec<_> = [members.me()].into_iter().chain(members.others()).cloned().collect();
-        if self.usable_level() < PROTOCOL {
+        if self.level() < *self.speaks.end() {
             all.extend(members.departed());
         }
         all
@@ -177,13 +169,11 @@ impl Upgrade {
         heard.extend(told.processes);
         heard.retain(|process, _| wanted.contains(process));
         drop((heard, node));
-        if told.level > PROTOCOL {
+        if told.level > *self.speaks.end() {
             // The next handshake is refused, and tells both sides what to do.
             link.closed.cancel();
-        } else if told.level > self.level()
-            && let Err(error) = self.raise(links, told.level)
-        {
-            tracing::error!("{error}");
+        } else {
+            self.follow(links, told.level);
         }
     }
 
@@ -202,9 +192,9 @@ impl Upgrade {
         self.raise(links, level).map(|()| level)
     }
 
-    /// Raises the level, or gives a new cluster its first: on disk, here, and then on the peers.
-    pub(crate) fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
-        let is_done = || level <= self.level() && !self.is_new();
+    /// Raises the level: on disk, here, and then on the peers.
+    fn raise(&self, links: &Links, level: u16) -> Result<(), String> {
+        let is_done = || level <= self.level();
         // A disk that hangs keeps the lock.
         if is_done() {
             return Ok(());
@@ -213,9 +203,12 @@ impl Upgrade {
         if is_done() {
             return Ok(());
         }
-        assert!(level <= PROTOCOL, "the level is raised only to one that this release speaks");
+        assert!(
+            self.speaks.contains(&level),
+            "the level is raised only to one that this release speaks"
+        );
         if let Some(dir) = &*dir {
-            aside(|| keep(dir, level)).map_err(|error| {
+            aside(|| save_level(dir, level)).map_err(|error| {
                 let dir = dir.display();
                 format!(
                     "cannot keep level {level} in {dir}: {error}. Mend that, and run `tombolo \
@@ -224,9 +217,7 @@ impl Upgrade {
             })?;
         }
         self.level.store(level, Publish);
-        if !self.is_new.swap(false, Publish) {
-            tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
-        }
+        tracing::info!(level, "the upgrade is finished: this node writes the new protocol");
         links.mesh().links().iter().for_each(|link| self.tell_releases(link));
         Ok(())
     }

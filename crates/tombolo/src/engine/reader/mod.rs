@@ -8,7 +8,6 @@ use crate::engine::Engine;
 use crate::engine::schedule::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::shared::SharedTable;
-use crate::topics::Dialect;
 use backlog::Backlog;
 use input::{Input, LaneError};
 use std::sync::Arc;
@@ -336,13 +335,12 @@ pub(super) async fn run_topics(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    let mut dialect = Dialect::Unknown;
     let on_frame = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
         Frame::Used { table, uses } => {
             engine.table(table).iter().for_each(|table| table.records().add_uses(&uses));
             Ok(())
         }
-        other => engine.links.topics().on_frame(link, &mut dialect, &other).ok_or_else(|| {
+        other => engine.links.topics().on_frame(link, &other).ok_or_else(|| {
             LaneError::Unreadable("a frame of another lane, or a damaged envelope".to_owned())
         }),
     };

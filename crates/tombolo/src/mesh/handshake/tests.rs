@@ -19,7 +19,7 @@ fn local(name: &str) -> Local {
     Local {
         level: Arc::new(hello::PROTOCOL.into()),
         profile: Default::default(),
-        is_new: Default::default(),
+        speaks: hello::PROTOCOLS,
         id: NodeId { name: name.to_owned(), started: 7 },
         clusters: vec!["prod".to_owned()],
         address: format!("{name}.example:7381"),
@@ -152,7 +152,7 @@ async fn bytes_that_arrive_with_the_confirmation_stay_in_the_stream() {
     let (exchange, key) = Exchange::begin();
     let hello = Hello { key, ..hello_of(&a) };
     let by_hand = async {
-        let mut talk = Talk::on(&mut dialled);
+        let mut talk = Talk::on(&mut dialled, hello::PROTOCOLS);
         talk.say(&Handshake::Hello(hello.clone())).await.unwrap();
         let welcome = match talk.hear(MAX_HELLO_FRAME).await {
             Ok(Handshake::Welcome(welcome)) => welcome,
@@ -240,7 +240,7 @@ async fn an_acceptor_that_cannot_prove_itself_is_refused_and_told_of_nobody() {
     let b = with_secrets("b", "guess");
     let (mut dialled, mut accepted) = connection().await;
     let by_hand = async move {
-        let mut talk = Talk::on(&mut accepted);
+        let mut talk = Talk::on(&mut accepted, hello::PROTOCOLS);
         let hello = match talk.hear(MAX_HELLO_FRAME).await {
             Ok(Handshake::Hello(hello)) => hello,
             other => panic!("{other:?}"),
@@ -283,8 +283,8 @@ async fn a_stranger_between_two_nodes_cannot_pass_their_proofs_on() {
     let (mut dialled, mut near) = connection().await;
     let (mut far, mut accepted) = connection().await;
     let between = async move {
-        let mut near = Talk::on(&mut near);
-        let mut far = Talk::on(&mut far);
+        let mut near = Talk::on(&mut near, hello::PROTOCOLS);
+        let mut far = Talk::on(&mut far, hello::PROTOCOLS);
         let Ok(Handshake::Hello(hello)) = near.hear(MAX_HELLO_FRAME).await else { panic!() };
         let (exchange, key) = Exchange::begin();
         far.say(&Handshake::Hello(Hello { key, ..hello.clone() })).await.unwrap();

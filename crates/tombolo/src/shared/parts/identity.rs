@@ -11,8 +11,6 @@ const SHADOWED: &str = "~shadowed";
 pub(in crate::shared) struct Identity {
     me: Incarnation,
     id: TableId,
-    /// The id by which other nodes know the table. Only that of a strict table can differ.
-    common_id: TableId,
     /// The declared name, followed by [`SHADOWED`].
     names: String,
     is_shadowed: AtomicBool,
@@ -28,7 +26,6 @@ impl Identity {
         Identity {
             me,
             id,
-            common_id: TableId::of_generation(name, generation),
             names: format!("{name}{SHADOWED}"),
             is_shadowed: false.into(),
             generation,
@@ -58,15 +55,6 @@ impl Identity {
 
     pub(in crate::shared) fn set_shadowed(&self, is_shadowed: bool) {
         self.is_shadowed.store(is_shadowed, Relaxed);
-    }
-
-    #[inline]
-    pub(in crate::shared) fn common_id(&self) -> TableId {
-        self.common_id
-    }
-
-    pub(in crate::shared) fn generation(&self) -> u32 {
-        self.generation
     }
 
     #[inline]

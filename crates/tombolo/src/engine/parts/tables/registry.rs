@@ -82,12 +82,9 @@ impl Host {
     /// Finds or creates a table of the log, and gives it a declaration. A new one has no name until
     /// [`Host::name_logged`].
     pub(crate) fn open_logged(&self, new: NewTable<'_>) -> Arc<SharedTable> {
-        let found = |id: &TableId| self.registry.by_id.pin().get(id).map(Arc::clone);
-        // The id of a table from level 15 may be that of another table here.
-        let ids = [new.id, TableId(!new.id.0)];
-        let table = ids.iter().filter_map(found).find(|it| it.is_strict()).unwrap_or_else(|| {
-            self.add(NewTable { id: ids[usize::from(self.is_taken(new.id))], ..new })
-        });
+        let found =
+            self.registry.by_id.pin().get(&new.id).filter(|it| it.is_strict()).map(Arc::clone);
+        let table = found.unwrap_or_else(|| self.add(new));
         table.adopt(new.declaration, new.epochs.clone());
         if !table.is_writable() {
             table.peek(Table::open);
@@ -152,8 +149,7 @@ impl Tables for Host {
 
     fn memory(&self) -> Option<MemoryUse> {
         let limit = self.common.memory.limit()?;
-        let may_hold = self.common.level() > 15 || self.common.is_new();
-        Some(MemoryUse { used: self.common.memory.used_now(), limit, may_hold })
+        Some(MemoryUse { used: self.common.memory.used_now(), limit })
     }
 
     fn evictable(&self, id: TableId) -> u64 {

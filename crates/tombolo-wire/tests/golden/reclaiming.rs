@@ -1,9 +1,9 @@
-//! The frames that level 16 has added.
+//! The frames that reclaim expired collections (rule 18) and make room for a sync (rule 19).
 
-use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes, check, declare, sync};
+use super::{ORIGINAL, OTHER, SENDER, TABLE, assert_bytes, check, sync};
 use tombolo_core::{
-    Ask, Chunk, Consistency, Declaration, Dot, DotSet, Dots, EntryRef, Incarnation, LiveSet, Mark,
-    Millis, OpRef, Stamp, SyncBody, SyncEnd,
+    Ask, Chunk, Dot, DotSet, Dots, EntryRef, Incarnation, LiveSet, Mark, Millis, OpRef, Stamp,
+    SyncBody, SyncEnd,
 };
 use tombolo_wire::{Frame, decode_frame, encode_op};
 
@@ -12,12 +12,6 @@ const SET: &str = "0100000000000000 00000000 3a300000 01000000 0000 0000 1000000
 
 fn dots(origin: Incarnation, seq: u64) -> Dots {
     Dots::from([(origin, DotSet::from_iter([seq]))])
-}
-
-#[test]
-fn declare_zonal() {
-    let zonal = Declaration { consistency: Consistency::Zonal, ..Declaration::default() };
-    check(declare(zonal, Vec::new()), "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01");
 }
 
 #[test]
@@ -44,18 +38,18 @@ fn sync_steps_with_reclaimed_dots() {
     let reclaimed = format!("01 5200000000000000 {SET} 0700");
     check(
         sync(SyncBody::Ask(Ask { reclaimed: dots(OTHER, 7), ..Ask::default() })),
-        &format!("37000000 05 a100000000000000 02 06 {reclaimed} 00 00 00 00 01"),
+        &format!("37000000 05 a100000000000000 02 01 {reclaimed} 00 00 00 00 01"),
     );
     check(
         sync(SyncBody::Chunk(Chunk { reclaimed: dots(OTHER, 7), ..Chunk::default() })),
-        &format!("36000000 05 a100000000000000 02 0a {reclaimed} 00 00 00 00"),
+        &format!("36000000 05 a100000000000000 02 03 {reclaimed} 00 00 00 00"),
     );
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([5]) }];
     let end = SyncEnd { live, removed_ahead: dots(SENDER, 6), reclaimed: dots(OTHER, 7) };
     check(
         sync(SyncBody::Done(end)),
         &format!(
-            "80000000 05 a100000000000000 02 07 01 5100000000000000 {SET} 0500 \
+            "80000000 05 a100000000000000 02 04 01 5100000000000000 {SET} 0500 \
              01 5100000000000000 {SET} 0600 {reclaimed}"
         ),
     );
@@ -63,9 +57,9 @@ fn sync_steps_with_reclaimed_dots() {
 
 #[test]
 fn sync_offer_and_full() {
-    check(sync(SyncBody::Offer), "0b000000 05 a100000000000000 02 08");
+    check(sync(SyncBody::Offer), "0b000000 05 a100000000000000 02 06");
     check(
         sync(SyncBody::Full { missing: 0x0102 }),
-        "13000000 05 a100000000000000 02 09 0201000000000000",
+        "13000000 05 a100000000000000 02 07 0201000000000000",
     );
 }
