@@ -102,7 +102,7 @@ spec:
                 matchLabels: {app: tombolo}
       containers:
         - name: tombolo
-          image: tombolo:0.3.0
+          image: tombolo:0.4.0-dev
           ports:
             - {name: redis, containerPort: 7379}
             - {name: http, containerPort: 7380}
