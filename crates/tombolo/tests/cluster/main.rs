@@ -49,6 +49,7 @@ mod strict_api;
 mod topics;
 mod transactions;
 mod typed;
+mod typed_backup;
 mod typed_transactions;
 mod undecided;
 mod verbs;
