@@ -52,7 +52,7 @@ fn formats<T: Serialize + DeserializeOwned>() -> [Format<T>; 5] {
     [
         Format {
             name: "tombolo (MessagePack)",
-            write: |value| msgpack::encode(Vec::with_capacity(128), value).unwrap().bytes,
+            write: |value| msgpack::encode(Vec::with_capacity(128), value).unwrap(),
             read: |bytes| msgpack::decode(bytes).unwrap(),
         },
         Format {

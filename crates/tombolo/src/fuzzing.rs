@@ -73,11 +73,11 @@ pub fn record(bytes: &[u8]) {
     type Record = (String, Option<i64>, Vec<u8>, Result<bool, char>);
     if let Ok(key) = key::decode::<Record>(bytes) {
         let again = key::encode(Vec::new(), &key).expect("a key that was read can be written");
-        assert_eq!(key::decode::<Record>(&again.bytes).ok(), Some(key));
+        assert_eq!(key::decode::<Record>(&again).ok(), Some(key));
     }
     if let Ok(value) = decode_value::<Record>(bytes) {
         let again = encode_value(Vec::new(), &value).expect("a value that was read can be written");
-        assert_eq!(decode_value::<Record>(&again.bytes).ok(), Some(value));
+        assert_eq!(decode_value::<Record>(&again).ok(), Some(value));
     }
     let _ = decode_value::<serde_json::Value>(bytes);
     for kind in [tombolo_core::Kind::Set, tombolo_core::Kind::OrderedSet] {

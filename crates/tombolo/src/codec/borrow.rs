@@ -41,14 +41,34 @@ use std::sync::Arc;
     message = "`{Self}` cannot be given as `{B}`",
     note = "pass a reference to a `{Self}`"
 )]
-pub trait EncodesAs<B: ?Sized> {}
+pub trait EncodesAs<B: ?Sized> {
+    /// Returns `value` as a `B`, so that a write can compare a decoded copy with the original.
+    ///
+    /// With the default, `None`, a write in the form `B` only checks that its bytes decode.
+    fn borrowed_form(_value: &Self) -> Option<&B> {
+        None
+    }
+}
 
-impl<T: ?Sized> EncodesAs<T> for T {}
-impl EncodesAs<str> for String {}
-impl EncodesAs<CStr> for CString {}
-impl EncodesAs<Path> for PathBuf {}
-impl<T> EncodesAs<[T]> for Vec<T> {}
-impl<T: ?Sized> EncodesAs<T> for Box<T> {}
-impl<T: ?Sized> EncodesAs<T> for Rc<T> {}
-impl<T: ?Sized> EncodesAs<T> for Arc<T> {}
-impl<B: ToOwned + ?Sized> EncodesAs<B> for Cow<'_, B> {}
+/// Implements [`EncodesAs`] for types that dereference to their borrowed form.
+macro_rules! encodes_as {
+    ($([$($generics:tt)*] $owned:ty => $borrowed:ty;)*) => {
+        $(impl<$($generics)*> EncodesAs<$borrowed> for $owned {
+            fn borrowed_form(value: &Self) -> Option<&$borrowed> {
+                Some(value)
+            }
+        })*
+    };
+}
+
+encodes_as! {
+    [T: ?Sized] T => T;
+    [] String => str;
+    [] CString => CStr;
+    [] PathBuf => Path;
+    [T] Vec<T> => [T];
+    [T: ?Sized] Box<T> => T;
+    [T: ?Sized] Rc<T> => T;
+    [T: ?Sized] Arc<T> => T;
+    [B: ToOwned + ?Sized] Cow<'_, B> => B;
+}

@@ -1,5 +1,6 @@
 //! Values in a compact format.
 
+use super::read_back;
 use serde::de::{DeserializeOwned, SeqAccess, Visitor};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -34,6 +35,10 @@ pub struct Compact<V>(pub V);
 
 impl<V: Serialize> Serialize for Compact<V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // The postcard bytes of two equal hash maps may differ, so a write compares the content.
+        if read_back::is_digesting::<S>() {
+            return serializer.serialize_newtype_struct("Compact", &self.0);
+        }
         let bytes = postcard::to_stdvec(&self.0).map_err(S::Error::custom)?;
         serializer.serialize_bytes(&bytes)
     }

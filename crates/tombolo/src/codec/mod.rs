@@ -8,6 +8,7 @@ pub(crate) mod key;
 mod msgpack;
 pub(crate) mod packed;
 pub(crate) mod plain;
+mod read_back;
 pub(crate) mod shape;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,6 @@ pub(crate) use msgpack::decode as decode_value;
 pub(crate) use msgpack::encode as encode_value;
 
 use crate::model::coding::{KeyForm, Unreadable};
-use msgpack::Encoded;
 use packed::Packed;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ use std::borrow::Borrow;
 use std::cell::Cell;
 use std::fmt::Display;
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use tombolo_core::{Encoding, Kind};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
@@ -48,33 +48,24 @@ where
 {
     // Re-encoding gives the stored value the fields and the order of this version of the program.
     let again = || msgpack::encode(Vec::new(), &decode_value::<V>(stored).ok()?).ok();
-    stored == wanted || again().is_some_and(|again| msgpack::same::is_same(&again.bytes, wanted))
+    stored == wanted || again().is_some_and(|again| msgpack::same::is_same(&again, wanted))
 }
 
 /// Encoding of a table's keys and values as MessagePack, except for the keys of an ordered table:
 /// their bytes compare like the keys. A table's kind never changes.
 ///
-/// Serde can write types that it cannot read again, and then the record would be lost. So each
-/// codec decodes its first key and first value before they are stored, and every value that the
-/// encoder flags as doubtful. Debug builds check every value, so that tests find such types.
+/// Encoding for a write fails unless the key or value would [`read_back`] as it was written.
 #[derive(Clone)]
 pub(crate) struct Codec {
     table: Arc<str>,
     kind: Kind,
     /// True in a table of bytes, which has the [`plain`] forms instead.
     is_plain: bool,
-    /// Set once a key has passed the round-trip check.
-    is_key_tried: OnceLock<()>,
-    /// Set once a value has passed the round-trip check.
-    is_value_tried: OnceLock<()>,
 }
 
 impl Codec {
     pub(crate) fn new(table: &str, kind: Kind) -> Codec {
-        // An `AtomicBool` would do, but cannot be cloned with the codec.
-        let is_key_tried = OnceLock::new();
-        let is_value_tried = OnceLock::new();
-        Codec { table: table.into(), kind, is_plain: false, is_key_tried, is_value_tried }
+        Codec { table: table.into(), kind, is_plain: false }
     }
 
     pub(crate) fn with_encoding(self, encoding: Encoding) -> Codec {
@@ -88,14 +79,24 @@ impl Codec {
     /// Encodes a key of type `K`, which may be given in its borrowed form `Q`.
     pub(crate) fn key<K, Q>(&self, key: &Q) -> Result<Vec<u8>, EncodeError>
     where
-        K: Serialize + DeserializeOwned,
+        K: Serialize + DeserializeOwned + EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
         self.add_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
     }
 
+    /// Encodes a key for a lookup or a removal. The key is not read back, so that a record remains
+    /// accessible if an earlier release stored it under a key that a write would now reject.
+    pub(crate) fn lookup_key<K, Q>(&self, key: &Q) -> Result<Vec<u8>, EncodeError>
+    where
+        K: DeserializeOwned,
+        Q: Serialize + ?Sized,
+    {
+        self.encode_key::<K, Q>(Vec::with_capacity(KEY_ROOM), key)
+    }
+
     /// Calls `look` with the bytes of a key, without an allocation. `None` if it cannot be encoded,
-    /// and so cannot be in the table.
+    /// and so cannot be in the table. A lookup stores nothing, so the key is not read back.
     #[inline]
     pub(crate) fn with_key<K, Q, R>(&self, key: &Q, look: impl FnOnce(&[u8]) -> R) -> Option<R>
     where
@@ -104,7 +105,7 @@ impl Codec {
     {
         thread_local!(static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
         let mut bytes =
-            self.add_key::<K, Q>(SPARE.try_with(Cell::take).unwrap_or_default(), key).ok()?;
+            self.encode_key::<K, Q>(SPARE.try_with(Cell::take).unwrap_or_default(), key).ok()?;
         let result = look(&bytes);
         if bytes.capacity() <= 8 * KEY_ROOM {
             bytes.clear();
@@ -132,7 +133,7 @@ impl Codec {
     /// Encodes a value of type `V`, which may be given in its borrowed form `W`.
     pub(crate) fn value<V, W>(&self, value: &W) -> Result<Vec<u8>, EncodeError>
     where
-        V: DeserializeOwned,
+        V: DeserializeOwned + EncodesAs<W>,
         W: Serialize + ?Sized,
     {
         self.add_value::<V, W>(Vec::with_capacity(VALUE_ROOM), value)
@@ -141,32 +142,33 @@ impl Codec {
     /// Appends the bytes of a key to `out`.
     pub(crate) fn add_key<K, Q>(&self, out: Vec<u8>, key: &Q) -> Result<Vec<u8>, EncodeError>
     where
-        K: Serialize + DeserializeOwned,
+        K: Serialize + DeserializeOwned + EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        if self.is_plain {
-            return add_plain::<K, Q>(out, key);
-        }
         let start = out.len();
-        let Encoded { bytes, is_doubtful } = self.encode_key(out, key)?;
-        if is_doubtful || cfg!(debug_assertions) || self.is_key_tried.get().is_none() {
-            self.try_key::<K>(&bytes[start..])?;
-        }
+        let bytes = self.encode_key::<K, Q>(out, key)?;
+        read_back::check(key, || self.decode_written_key::<K>(&bytes[start..]))
+            .map_err(|cause| EncodeError::unreadable("key", cause))?;
         Ok(bytes)
     }
 
     /// Appends the bytes of a value to `out`.
-    pub(crate) fn add_value<V, W>(&self, out: Vec<u8>, value: &W) -> Result<Vec<u8>, EncodeError>
+    pub(crate) fn add_value<V, W>(
+        &self,
+        mut out: Vec<u8>,
+        value: &W,
+    ) -> Result<Vec<u8>, EncodeError>
     where
-        V: DeserializeOwned,
+        V: DeserializeOwned + EncodesAs<W>,
         W: Serialize + ?Sized,
     {
         if self.is_plain {
-            return add_plain::<V, W>(out, value);
+            out.extend_from_slice(&plain::encode::<V, W>(value)?);
+            return Ok(out);
         }
         let start = out.len();
-        let encoded = msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause));
-        let Encoded { mut bytes, is_doubtful } = encoded?;
+        let mut bytes =
+            msgpack::encode(out, value).map_err(|cause| EncodeError::new("value", cause))?;
         // A bag identifies an object by its bytes, which must not depend on the order of fields.
         if self.kind == Kind::Bag
             && let Some(sorted) = msgpack::same::sorted(&bytes[start..])
@@ -174,49 +176,46 @@ impl Codec {
             bytes.truncate(start);
             bytes.extend(sorted);
         }
-        if is_doubtful || cfg!(debug_assertions) || self.is_value_tried.get().is_none() {
-            self.try_value::<V>(&bytes[start..])?;
-        }
+        read_back::check(value, || decode_value::<V>(&bytes[start..]))
+            .map_err(|cause| EncodeError::unreadable("value", cause))?;
         Ok(bytes)
     }
 
-    fn encode_key<Q: Serialize + ?Sized>(
-        &self,
-        out: Vec<u8>,
-        key: &Q,
-    ) -> Result<Encoded, EncodeError> {
+    /// Appends the bytes of a key to `out`, without reading them back.
+    #[inline]
+    fn encode_key<K, Q>(&self, mut out: Vec<u8>, key: &Q) -> Result<Vec<u8>, EncodeError>
+    where
+        K: DeserializeOwned,
+        Q: Serialize + ?Sized,
+    {
+        if self.is_plain {
+            out.extend_from_slice(&plain::encode_unchecked::<K, Q>(key)?);
+            return Ok(out);
+        }
         let encode = if self.is_ordered() { key::encode } else { msgpack::encode };
         encode(out, key).map_err(|cause| EncodeError::new("key", cause))
     }
 
-    /// Checks that the bytes of a key decode to a `K`, and that this `K` encodes to the same bytes.
-    #[cold]
-    fn try_key<K: Serialize + DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), EncodeError> {
-        let unreadable = |cause| EncodeError::unreadable("key", cause);
-        let key: K = self.decode_key(bytes).map_err(|error| unreadable(error.0.cause))?;
-        // A program may look up a key that it has read from the table, which encodes the key again.
-        // With different bytes the lookup would miss the record.
-        if self.encode_key(Vec::new(), &key)?.bytes != bytes {
-            return Err(unreadable("it reads as another key".to_owned()));
+    /// Decodes a key that was just encoded, and checks that the result encodes to the same bytes.
+    ///
+    /// An application may look up a key that it has read from the table, which encodes the key
+    /// again. With different bytes the lookup would miss the record.
+    fn decode_written_key<K>(&self, bytes: &[u8]) -> Result<K, serde::de::value::Error>
+    where
+        K: Serialize + DeserializeOwned,
+    {
+        let key = decode_key(bytes, self.key_form())?;
+        match self.encode_key::<K, K>(Vec::with_capacity(bytes.len()), &key) {
+            Ok(again) if again == bytes => Ok(key),
+            _ => Err(serde::de::Error::custom("it reads as another key")),
         }
-        // An error only means that the flag is already set.
-        let _ = self.is_key_tried.set(());
-        Ok(())
-    }
-
-    /// Checks that the bytes of a value are those of a `V`.
-    #[cold]
-    fn try_value<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<(), EncodeError> {
-        decode_value::<V>(bytes).map_err(|cause| EncodeError::unreadable("value", cause))?;
-        let _ = self.is_value_tried.set(());
-        Ok(())
     }
 
     /// Encodes a record of the types `K` and `V`.
     pub(crate) fn record<K, V, Q, W>(&self, key: &Q, value: &W) -> Result<Record, EncodeError>
     where
-        K: Serialize + DeserializeOwned,
-        V: DeserializeOwned,
+        K: Serialize + DeserializeOwned + EncodesAs<Q>,
+        V: DeserializeOwned + EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
@@ -226,8 +225,8 @@ impl Codec {
     /// Encodes a single record for operations that take many.
     pub(crate) fn packed<K, V, Q, W>(&self, key: &Q, value: &W) -> Result<Packed, EncodeError>
     where
-        K: Serialize + DeserializeOwned,
-        V: DeserializeOwned,
+        K: Serialize + DeserializeOwned + EncodesAs<Q>,
+        V: DeserializeOwned + EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
@@ -300,15 +299,6 @@ impl Codec {
             false => KeyForm::MessagePack,
         }
     }
-}
-
-#[cold]
-fn add_plain<T: DeserializeOwned, B>(mut out: Vec<u8>, value: &B) -> Result<Vec<u8>, EncodeError>
-where
-    B: Serialize + ?Sized,
-{
-    out.extend_from_slice(&plain::encode::<T, B>(value)?);
-    Ok(out)
 }
 
 impl DecodeError {

@@ -1,7 +1,6 @@
 //! Many records, encoded into one buffer.
 
-use super::EncodeError;
-use super::{Codec, KEY_ROOM, VALUE_ROOM};
+use super::{Codec, EncodeError, EncodesAs, KEY_ROOM, VALUE_ROOM};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::mem::take;
@@ -50,28 +49,25 @@ impl Packed {
         value: &W,
     ) -> Result<(), EncodeError>
     where
-        K: Serialize + DeserializeOwned,
-        V: DeserializeOwned,
+        K: Serialize + DeserializeOwned + EncodesAs<Q>,
+        V: DeserializeOwned + EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {
-        self.push_key::<K, Q>(codec, key)?;
+        self.bytes = codec.add_key::<K, Q>(take(&mut self.bytes), key)?;
+        let key_end = self.bytes.len();
         self.bytes = codec.add_value::<V, W>(take(&mut self.bytes), value)?;
-        // `push_key` recorded an empty value, so move the value's end.
-        if let Some((_, end)) = self.ends.last_mut() {
-            *end = self.bytes.len();
-        }
+        self.ends.push((key_end, self.bytes.len()));
         Ok(())
     }
 
-    /// Packs one key without a value.
+    /// Packs one key without a value, for a removal.
     pub(crate) fn push_key<K, Q>(&mut self, codec: &Codec, key: &Q) -> Result<(), EncodeError>
     where
-        K: Serialize + DeserializeOwned,
+        K: DeserializeOwned,
         Q: Serialize + ?Sized,
     {
-        self.bytes = codec.add_key::<K, Q>(take(&mut self.bytes), key)?;
-        // The value is empty so far. `push` sets its end.
+        self.bytes = codec.encode_key::<K, Q>(take(&mut self.bytes), key)?;
         self.ends.push((self.bytes.len(), self.bytes.len()));
         Ok(())
     }
@@ -117,6 +113,7 @@ mod tests {
     #[test]
     fn a_record_that_cannot_be_written_is_an_error_and_none_is_no_record() {
         struct Unwritable;
+        impl EncodesAs<Unwritable> for String {}
         impl Serialize for Unwritable {
             fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
                 Err(serde::ser::Error::custom("not this one"))

@@ -3,8 +3,8 @@
 //!
 //! The type chooses the form, not the value. Otherwise the text `1` could be read as a number.
 
-use super::EncodeError;
 use super::msgpack::{self, read::Item, read::Reader};
+use super::{EncodeError, EncodesAs, read_back};
 use serde::de::value::{Error, SeqDeserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Serialize, forward_to_deserialize_any};
@@ -20,8 +20,21 @@ enum Form {
     Json,
 }
 
-/// Encodes a value of type `T`, which may be given in its borrowed form `B`.
-pub(crate) fn encode<T: DeserializeOwned, B>(value: &B) -> Result<Box<[u8]>, EncodeError>
+/// Encodes a value of type `T`, which may be given in its borrowed form `B`. Fails if the value
+/// would not [read back](read_back) as it was written.
+pub(crate) fn encode<T, B>(value: &B) -> Result<Box<[u8]>, EncodeError>
+where
+    T: DeserializeOwned + EncodesAs<B>,
+    B: Serialize + ?Sized,
+{
+    let bytes = encode_unchecked::<T, B>(value)?;
+    read_back::check(value, || decode::<T>(&bytes))
+        .map_err(|cause| EncodeError::unreadable("value", cause))?;
+    Ok(bytes)
+}
+
+/// Encodes a value for a lookup or a removal. These store nothing, so the value is not read back.
+pub(crate) fn encode_unchecked<T: DeserializeOwned, B>(value: &B) -> Result<Box<[u8]>, EncodeError>
 where
     B: Serialize + ?Sized,
 {
@@ -32,9 +45,9 @@ where
         Form::Text | Form::Bytes => {
             let packed = msgpack::encode(Vec::new(), value);
             let packed = packed.map_err(|cause| EncodeError::new("value", cause))?;
-            return match (Reader { rest: &packed.bytes }).item() {
+            return match (Reader { rest: &packed }).item() {
                 Some(Item::Text(bytes) | Item::Bytes(bytes)) => Ok(bytes.into()),
-                _ => msgpack::decode(&packed.bytes)
+                _ => msgpack::decode(&packed)
                     .map_err(|cause| EncodeError::unreadable("value", cause)),
             };
         }
@@ -49,9 +62,6 @@ where
         if std::iter::from_fn(|| reader.item()).any(|item| matches!(item, Item::Extension(..))) {
             return Err(EncodeError::unreadable("value", "in JSON, `Some(None)` is `None`"));
         }
-    }
-    if cfg!(debug_assertions) {
-        decode::<T>(&bytes).map_err(|cause| EncodeError::unreadable("value", cause))?;
     }
     Ok(bytes)
 }
@@ -70,7 +80,7 @@ pub(crate) fn stored_like<T: Serialize + DeserializeOwned>(
 }
 
 fn packed(value: &(impl Serialize + ?Sized)) -> Option<Vec<u8>> {
-    Some(msgpack::encode(Vec::new(), value).ok()?.bytes)
+    msgpack::encode(Vec::new(), value).ok()
 }
 
 /// Decodes a value.

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 fn bytes_of<T: Serialize>(value: &T) -> Vec<u8> {
-    encode(Vec::new(), value).unwrap().bytes
+    encode(Vec::new(), value).unwrap()
 }
 
 /// Writes and reads a value.
@@ -323,38 +323,6 @@ fn lists_of_bytes_are_bytes() {
     assert_eq!(decode::<Vec<Option<i64>>>(&bytes_of(&[1u8, 2])).unwrap(), [Some(1), Some(2)]);
     assert!(decode::<[u8; 3]>(&bytes_of(&[1u8, 2])).is_err());
     assert!(decode::<[u8; 1]>(&bytes_of(&[1u8, 2])).is_err());
-}
-
-#[test]
-fn parts_that_may_be_unreadable_are_doubtful() {
-    let is_doubtful = |named: &str, other: &str| {
-        let named = Named { name: named.to_owned(), nick: None, age: 1 };
-        let others = BTreeMap::from([(other.to_owned(), Value::Null)]);
-        encode(Vec::new(), &Flattened { id: 1, named, others }).unwrap().is_doubtful
-    };
-    assert!(is_doubtful("ada", "x"));
-    assert!(encode(Vec::new(), &1u128).unwrap().is_doubtful);
-    let tagged = BTreeMap::from([("type", 1), ("x", 2)]);
-    assert!(!encode(Vec::new(), &tagged).unwrap().is_doubtful);
-
-    #[derive(Serialize)]
-    #[serde(tag = "type")]
-    enum Event {
-        Other(BTreeMap<&'static str, u8>),
-    }
-    assert!(encode(Vec::new(), &Event::Other(tagged)).unwrap().is_doubtful);
-}
-
-#[test]
-fn a_value_with_a_skipped_field_is_tried_before_it_is_stored() {
-    #[derive(serde::Serialize)]
-    struct Cart {
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        items: Vec<u32>,
-    }
-    let is_doubtful =
-        |items| super::msgpack::encode(Vec::new(), &Cart { items }).unwrap().is_doubtful;
-    assert!(is_doubtful(Vec::new()) && !is_doubtful(vec![1]));
 }
 
 #[test]

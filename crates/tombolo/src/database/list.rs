@@ -83,7 +83,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
             expiring(place.op(Edit::RemoveElement(stored)), options.expiry)
         };
         self.place.call("remove").write(
-            (self.place.clone(), plain::encode::<T, _>(element)),
+            (self.place.clone(), plain::encode_unchecked::<T, _>(element)),
             move |(place, bytes), options| async move {
                 let elements = place.raw.look_latest(options.timeout, |at| read(&place, at));
                 let ops = ops(&place, bytes?, elements.await??, options);

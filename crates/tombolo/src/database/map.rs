@@ -25,7 +25,7 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
         Q: Serialize + ?Sized,
     {
         let fields = self.place.members(&self.source, Hash)?;
-        let field = fields.get(&plain::encode::<K, _>(name)?);
+        let field = fields.get(&plain::encode_unchecked::<K, _>(name)?);
         Ok(field.map(|field| self.place.decode(field.value())).transpose()?)
     }
 
@@ -35,7 +35,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned, S: Source> Map<K, V, S> {
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        Ok(self.place.members(&self.source, Hash)?.get(&plain::encode::<K, _>(name)?).is_some())
+        Ok(self
+            .place
+            .members(&self.source, Hash)?
+            .get(&plain::encode_unchecked::<K, _>(name)?)
+            .is_some())
     }
 
     /// Returns the number of names, which is kept, not counted.
@@ -76,7 +80,11 @@ impl<K: DeserializeOwned, V: DeserializeOwned> Map<K, V> {
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.place.edit("remove", plain::encode::<K, _>(name).map(Edit::RemoveField), flag)
+        self.place.edit(
+            "remove",
+            plain::encode_unchecked::<K, _>(name).map(Edit::RemoveField),
+            flag,
+        )
     }
 }
 

@@ -42,7 +42,8 @@ use std::time::Duration;
 ///
 /// Redis clients of the same cluster see the same data: the databases 0 and 7 are called `default`
 /// and `db7` here. So that every language can read them, text and bytes are stored as they are, and
-/// all other types as JSON, in which a number is its digits.
+/// all other types as JSON, in which a number is its digits. A write rejects a value that would not
+/// read back from JSON as it was written, such as `Some(None)` or an infinite float.
 ///
 /// Reads are local, and wait only while a write to the same large collection is applied. They fail
 /// with a [`ReadError`](crate::ReadError) if the key holds other types. Writes wait until the nodes

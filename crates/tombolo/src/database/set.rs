@@ -24,7 +24,7 @@ impl<T: DeserializeOwned, S: Source> Set<T, S> {
         Ok(self
             .place
             .members(&self.source, CollectionType::Set)?
-            .get(&plain::encode::<T, _>(member)?)
+            .get(&plain::encode_unchecked::<T, _>(member)?)
             .is_some())
     }
 
@@ -61,6 +61,10 @@ impl<T: DeserializeOwned> Set<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit("remove", plain::encode::<T, _>(member).map(Edit::RemoveMember), flag)
+        self.place.edit(
+            "remove",
+            plain::encode_unchecked::<T, _>(member).map(Edit::RemoveMember),
+            flag,
+        )
     }
 }

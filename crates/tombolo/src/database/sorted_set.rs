@@ -30,7 +30,7 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         Ok(self
             .place
             .members(&self.source, Sorted)?
-            .get(&plain::encode::<T, _>(member)?)
+            .get(&plain::encode_unchecked::<T, _>(member)?)
             .as_ref()
             .map(Member::score))
     }
@@ -50,7 +50,10 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        Ok(self.place.members(&self.source, Sorted)?.rank(&plain::encode::<T, _>(member)?))
+        Ok(self
+            .place
+            .members(&self.source, Sorted)?
+            .rank(&plain::encode_unchecked::<T, _>(member)?))
     }
 
     /// Returns the rank of a member from the other end. The highest score has the rank 0.
@@ -60,7 +63,9 @@ impl<T: DeserializeOwned, S: Source> SortedSet<T, S> {
         B: Serialize + ?Sized,
     {
         let members = self.place.members(&self.source, Sorted)?;
-        Ok(members.rank(&plain::encode::<T, _>(member)?).map(|rank| members.len() - 1 - rank))
+        Ok(members
+            .rank(&plain::encode_unchecked::<T, _>(member)?)
+            .map(|rank| members.len() - 1 - rank))
     }
 
     /// Returns the number of members, which is kept, not counted.
@@ -134,6 +139,10 @@ impl<T: DeserializeOwned> SortedSet<T> {
         T: EncodesAs<B>,
         B: Serialize + ?Sized,
     {
-        self.place.edit("remove", plain::encode::<T, _>(member).map(Edit::RemoveScore), flag)
+        self.place.edit(
+            "remove",
+            plain::encode_unchecked::<T, _>(member).map(Edit::RemoveScore),
+            flag,
+        )
     }
 }

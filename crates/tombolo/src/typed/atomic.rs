@@ -176,7 +176,7 @@ where
         Q: Serialize + ?Sized,
     {
         self.call("take").write(
-            (self.clone(), self.codec.key::<K, _>(key)),
+            (self.clone(), self.codec.lookup_key::<K, _>(key)),
             |(table, key), options| async move { table.take_value(&key?, options).await },
             |(table, key), options, within| {
                 let key = key?;

@@ -115,7 +115,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.table.raw, self.table.codec.key::<K, _>(key));
+        let one = One::of_key(&self.table.raw, self.table.codec.lookup_key::<K, _>(key));
         let remove = self.table.call("remove");
         remove.plain(one, |target, one| target.bag(|raw| raw.remove(&one.key)))
     }
@@ -206,11 +206,11 @@ where
     {
         let mut objects = Vec::new();
         // A key that cannot be encoded has no objects.
-        if let Ok(key) = self.table.codec.key::<K, _>(key) {
-            self.table.raw.for_objects(&key, |object| {
-                objects.push(self.table.codec.decode_value(&key, object))
+        self.table.codec.with_key::<K, _, _>(key, |key| {
+            self.table.raw.for_objects(key, |object| {
+                objects.push(self.table.codec.decode_value(key, object))
             });
-        }
+        });
         objects.into_iter().collect()
     }
 
@@ -220,7 +220,8 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.table.codec.key::<K, _>(key).is_ok_and(|key| self.table.raw.has_objects(&key))
+        self.table.codec.with_key::<K, _, _>(key, |key| self.table.raw.has_objects(key))
+            == Some(true)
     }
 
     /// True if a key has this object. An object that was written with other fields, before the type

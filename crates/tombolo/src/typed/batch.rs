@@ -110,7 +110,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let key = self.codec.key::<K, _>(key)?;
+        let key = self.codec.lookup_key::<K, _>(key)?;
         self.raw = self.raw.remove(&key);
         Ok(self)
     }
@@ -149,6 +149,8 @@ where
         expires: Option<SystemTime>,
     ) -> Result<Batch<K, V>, WriteError>
     where
+        K: EncodesAs<Q>,
+        V: EncodesAs<W>,
         Q: Serialize + ?Sized,
         W: Serialize + ?Sized,
     {

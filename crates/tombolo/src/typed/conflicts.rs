@@ -47,7 +47,7 @@ where
         V: 'a,
         Q: Serialize + ?Sized,
     {
-        let key = self.codec.key::<K, _>(key);
+        let key = self.codec.lookup_key::<K, _>(key);
         let codec = self.codec.clone();
         self.call("resolve").write_alone(move |raw, options| async move {
             check(options)?;

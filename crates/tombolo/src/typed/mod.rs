@@ -44,9 +44,10 @@ use std::time::Duration;
 /// type works that serde can write as JSON and read again: tagged and untagged enums, flattened and
 /// skipped fields, `serde_json::Value`. Maps may have keys of any type.
 ///
-/// A write refuses a value that could not be decoded again. Known gaps of serde are always checked.
-/// A full round trip is checked for the first record after the table was opened, and for every
-/// record in debug builds.
+/// A write rejects a key or value that would not read back as it was written, with
+/// [`WriteError::Encode`]. For example, in an untagged enum with the variants `Short(u8)` and
+/// `Long(u64)`, the value `Long(1)` would read back as `Short(1)`. To find such values, every write
+/// decodes its own bytes once. Strings, byte vectors and integers need no check and skip this cost.
 ///
 /// Each record contains the names of its fields. [`Compact`](crate::Compact) leaves them out, but
 /// then the fields cannot change.
@@ -60,8 +61,10 @@ use std::time::Duration;
 /// its fields and variants. New variants at the end of an enum are fine. For any other change, copy
 /// the records to a new table.
 ///
-/// Serde itself cannot tell the variants of an untagged enum apart if they look alike, such as a
-/// `u128` beside a `String`. `serde_json::value::RawValue` cannot be stored.
+/// The check sees only what a value shows to serde. It does not notice the loss of a field with
+/// `#[serde(skip)]`, a reordered list, or a mix-up of two untagged variants with the same content
+/// type, such as `Name(String)` and `Title(String)`. `serde_json::value::RawValue` cannot be
+/// stored.
 ///
 /// # Versions of a program
 ///

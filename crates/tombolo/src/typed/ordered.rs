@@ -57,8 +57,8 @@ where
         }
         let encode = |bound: Bound<&K>| match bound {
             Bound::Unbounded => Ok(Bound::Unbounded),
-            Bound::Included(key) => self.codec.key::<K, _>(key).map(Bound::Included),
-            Bound::Excluded(key) => self.codec.key::<K, _>(key).map(Bound::Excluded),
+            Bound::Included(key) => self.codec.lookup_key::<K, _>(key).map(Bound::Included),
+            Bound::Excluded(key) => self.codec.lookup_key::<K, _>(key).map(Bound::Excluded),
         };
         let from = encode(bounds.start_bound())?;
         let to = encode(bounds.end_bound())?;

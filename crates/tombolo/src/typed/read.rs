@@ -83,7 +83,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.source.remaining(&self.raw, &self.codec.key::<K, _>(key).ok()?)
+        self.source.remaining(&self.raw, &self.codec.lookup_key::<K, _>(key).ok()?)
     }
 }
 

@@ -98,7 +98,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.raw, self.codec.key::<K, _>(key));
+        let one = One::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
         self.call("remove").plain(one, |target, one| target.delete(&one.key))
     }
 
@@ -142,7 +142,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let one = One::of_key(&self.raw, self.codec.key::<K, _>(key));
+        let one = One::of_key(&self.raw, self.codec.lookup_key::<K, _>(key));
         let touch = self.call("touch").plain(one, |target, one| {
             target.execute(AtomicOp::new(&one.key[..], Edit::Expire(target.expiry)))
         });

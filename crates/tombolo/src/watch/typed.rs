@@ -123,7 +123,7 @@ where
     ///
     /// [`EncodeError`] if the key cannot be encoded.
     pub fn watch_key(&self, key: &K) -> Result<TableWatch<K, V>, EncodeError> {
-        let key = self.raw().codec().key::<K, _>(key)?;
+        let key = self.raw().codec().lookup_key::<K, _>(key)?;
         Ok(TableWatch::new(self.raw().watch(Filter::Key(key)), self.raw()))
     }
 

@@ -36,6 +36,7 @@ mod numbers;
 mod ordered;
 mod pausing;
 mod procedures;
+mod read_back;
 mod relay;
 mod restores;
 mod rolling;

@@ -30,17 +30,16 @@ mod shape;
 #[cfg(test)]
 mod tests;
 
-use super::msgpack::Encoded;
 use ser::Writer;
 use serde::Serialize;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Error as _};
 
 /// Appends the bytes of a key to `out`, and returns all bytes.
-pub(crate) fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Encoded, Error> {
+pub(crate) fn encode<K: Serialize + ?Sized>(out: Vec<u8>, key: &K) -> Result<Vec<u8>, Error> {
     let Writer { mut out, shape } = Writer::write(out, key)?;
     out.extend(shape.iter().rev());
-    Ok(Encoded { bytes: out, is_doubtful: false })
+    Ok(out)
 }
 
 /// Returns the bytes with which the keys begin whose first fields are `prefix`.

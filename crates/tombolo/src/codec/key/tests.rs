@@ -30,7 +30,7 @@ struct Key {
 struct Id(u128);
 
 fn encode<K: Serialize + ?Sized>(key: &K) -> Result<Vec<u8>, Error> {
-    super::encode(Vec::new(), key).map(|encoded| encoded.bytes)
+    super::encode(Vec::new(), key)
 }
 
 /// Generates strings that are short and use few letters, so that many are equal or share a prefix.

@@ -212,7 +212,7 @@ fn scalar(json: &str, example: Option<&[u8]>) -> Option<Vec<u8>> {
 }
 
 fn bytes_of(value: &impl Serialize) -> Option<Vec<u8>> {
-    Some(super::encode(Vec::new(), value).ok()?.bytes)
+    super::encode(Vec::new(), value).ok()
 }
 
 fn head(value: &[u8]) -> Option<Item<'_>> {

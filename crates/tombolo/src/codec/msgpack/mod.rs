@@ -12,6 +12,9 @@
 //!
 //! In addition, lists of `u8` are stored as bytes, which halves their size. The items of hash
 //! sets and hash maps are sorted, so that equal ones have equal bytes.
+//!
+//! `docs/decisions/own-messagepack-serializer.md` explains why `rmp-serde` cannot replace this
+//! module.
 
 mod byte;
 mod de;
@@ -40,21 +43,14 @@ fn too_deep() -> Error {
     Error::custom(format_args!("it is nested more than {MAX_DEPTH} levels deep"))
 }
 
-/// A value as bytes.
-pub(crate) struct Encoded {
-    pub(crate) bytes: Vec<u8>,
-    /// True if the value has a part that serde writes, but may be unable to read.
-    pub(crate) is_doubtful: bool,
-}
-
 /// Appends the bytes of a value to `out`.
-pub(crate) fn encode<T>(out: Vec<u8>, value: &T) -> Result<Encoded, Error>
+pub(crate) fn encode<T>(out: Vec<u8>, value: &T) -> Result<Vec<u8>, Error>
 where
     T: Serialize + ?Sized,
 {
     let mut writer = ser::Writer::new(out);
     value.serialize(&mut writer)?;
-    Ok(Encoded { bytes: writer.out, is_doubtful: writer.is_doubtful })
+    Ok(writer.out)
 }
 
 /// Decodes a value that takes up all of `bytes`.

@@ -11,7 +11,6 @@ use std::ops::Range;
 
 pub(super) struct Writer {
     pub(super) out: Vec<u8>,
-    pub(super) is_doubtful: bool,
     depth: usize,
 }
 
@@ -19,7 +18,7 @@ type Written = Result<(), Error>;
 
 impl Writer {
     pub(super) fn new(out: Vec<u8>) -> Writer {
-        Writer { out, is_doubtful: false, depth: 0 }
+        Writer { out, depth: 0 }
     }
 
     fn header(&mut self, shape: Shape, count: usize) -> Written {
@@ -59,7 +58,7 @@ impl Writer {
         // Remember the header's position: it is rewritten if the count or item type turns out to
         // differ.
         let header = start..self.out.len();
-        Ok(Items { writer: self, shape, header, announced, count: 0, first_key: 0..0 })
+        Ok(Items { writer: self, shape, header, announced, count: 0 })
     }
 
     /// Writes an array or a map with its items in the order of their bytes.
@@ -122,8 +121,6 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_i128(self, number: i128) -> Written {
-        // Serde does not read 128-bit integers inside of tagged, untagged and flattened types.
-        self.is_doubtful = true;
         match (i64::try_from(number), u64::try_from(number)) {
             (Ok(number), _) => self.serialize_i64(number),
             (_, Ok(number)) => self.serialize_u64(number),
@@ -148,7 +145,6 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_u128(self, number: u128) -> Written {
-        self.is_doubtful = true;
         match u64::try_from(number) {
             Ok(number) => self.serialize_u64(number),
             Err(_) => self.collect_str(&number),
@@ -286,9 +282,6 @@ impl<'w> Serializer for &'w mut Writer {
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Items<'w>, Error> {
-        // A type with a flattened part does not know its length. Its fields may have duplicate
-        // names.
-        self.is_doubtful |= length.is_none();
         self.items(Shape::Map, length)
     }
 
@@ -326,8 +319,6 @@ pub(super) struct Items<'w> {
     /// Number of items in the header.
     announced: usize,
     count: usize,
-    /// Position of the first key of a map. Serde puts the tag of an internally tagged enum there.
-    first_key: Range<usize>,
 }
 
 impl Items<'_> {
@@ -366,18 +357,8 @@ impl Items<'_> {
     }
 
     fn key<T: Serialize + ?Sized>(&mut self, key: &T) -> Written {
-        let start = self.writer.out.len();
         self.count += 1;
-        key.serialize(&mut *self.writer)?;
-        let out = &self.writer.out;
-        if self.count == 1 {
-            self.first_key = start..out.len();
-        } else if out[start..] == out[self.first_key.clone()] {
-            // The first key, which may be an enum's tag, is repeated. Serde cannot read an enum
-            // whose content has a field named like its tag.
-            self.writer.is_doubtful = true;
-        }
-        Ok(())
+        key.serialize(&mut *self.writer)
     }
 
     fn finish(self) -> Written {
@@ -433,12 +414,6 @@ macro_rules! structs {
             {
                 self.key(name)?;
                 value.serialize(&mut *self.writer)
-            }
-
-            fn skip_field(&mut self, _: &'static str) -> Written {
-                // Without a default for the field, the value cannot be read again.
-                self.writer.is_doubtful = true;
-                Ok(())
             }
 
             fn end(self) -> Written {

@@ -10,7 +10,8 @@ mod samples;
 use crate::backups::restored;
 use crate::common::{content, start};
 use samples::{Action, visit_tables, write_tables};
-use tombolo::Node;
+use serde::{Deserialize, Serialize};
+use tombolo::{Node, Table, WriteError};
 
 const BACKUP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../frozen/typed-0.3.0/typed.backup");
 
@@ -35,4 +36,22 @@ async fn keys_and_values_encode_to_the_same_bytes_as_in_0_3_0() {
         let name = table.name();
         assert_eq!(content(&table), content(&old.raw_table(name).unwrap()), "{name}");
     }
+}
+
+/// 0.3.0 accepted `Long(1)` as a key and as a value, although it reads back as `Short(1)`.
+#[tokio::test]
+async fn a_record_that_would_now_be_rejected_can_still_be_read_and_removed() {
+    #[derive(Serialize, Deserialize, PartialEq, Debug)]
+    #[serde(untagged)]
+    enum Number {
+        Short(u8),
+        Long(u64),
+    }
+    let node = restored_node().await;
+    let table = node.open::<Table<Number, Number>>("ambiguous").await.unwrap();
+    assert_eq!(table.get(&Number::Long(1)).unwrap(), Some(Number::Short(1)));
+    let rewritten = table.insert(&Number::Long(1), &Number::Long(1)).await;
+    assert!(matches!(rewritten, Err(WriteError::Encode(_))), "{rewritten:?}");
+    table.remove(&Number::Long(1)).await.unwrap();
+    assert!(table.is_empty());
 }
