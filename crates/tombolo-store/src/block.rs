@@ -23,27 +23,52 @@ const STEP: usize = 16;
 /// Number of size classes that a thread caches. Longer blocks go back to the heap.
 const SIZES: usize = 32;
 
-/// Bytes that a thread caches per size class: 2 MiB for all classes together.
+/// Bytes that a thread caches per size class.
 const KEPT: usize = 64 * 1024;
+
+/// Bytes that a thread caches in all size classes together. No other thread can empty the cache, so
+/// a thread that frees many records and then sleeps keeps this much allocated.
+const MAX_CACHED_BYTES: usize = 256 * 1024;
 
 /// Length from which a block belongs to a large record. On huge pages, such blocks would leave much
 /// of the last page unused: a value of 1 MiB would take 2 MiB.
 const LARGE: usize = 128 * 1024;
 
 thread_local! {
-    static BLOCKS: RefCell<Blocks> = const { RefCell::new(Blocks([const { Vec::new() }; SIZES])) };
+    static BLOCKS: RefCell<Blocks> = const { RefCell::new(Blocks::new()) };
 }
 
 /// Prefetch distance: a cached block is prefetched this many allocations before its use.
 const AHEAD: usize = 4;
 
 /// The free blocks that a thread caches, by size class.
-struct Blocks([Vec<NonNull<u8>>; SIZES]);
+struct Blocks {
+    by_size: [Vec<NonNull<u8>>; SIZES],
+    /// The sum of the lengths of the blocks. At most [`MAX_CACHED_BYTES`].
+    bytes: usize,
+}
 
 impl Blocks {
+    const fn new() -> Blocks {
+        Blocks { by_size: [const { Vec::new() }; SIZES], bytes: 0 }
+    }
+
+    /// Caches a free block of the class `size`. Returns `None` if that class has no room.
+    fn push(&mut self, block: NonNull<u8>, size: usize) -> Option<()> {
+        self.by_size.get(size).filter(|kept| kept.len() < KEPT / bytes(size))?;
+        // Refusing the block instead would leave the cache to sizes that are no longer written.
+        if self.bytes + bytes(size) > MAX_CACHED_BYTES {
+            self.clear();
+        }
+        self.by_size[size].push(block);
+        self.bytes += bytes(size);
+        Some(())
+    }
+
     fn clear(&mut self) {
-        for (size, blocks) in self.0.iter_mut().enumerate() {
-            for block in blocks.drain(..) {
+        self.bytes = 0;
+        for (size, blocks) in self.by_size.iter_mut().enumerate() {
+            for block in std::mem::take(blocks) {
                 // SAFETY: The block was allocated with a length of this size class, so it has this
                 // layout.
                 unsafe { heap::give(block, layout(bytes(size))) };
@@ -58,8 +83,8 @@ impl Drop for Blocks {
     }
 }
 
-/// Frees the blocks of records that this thread caches: up to 2 MiB, which count as allocated. Call
-/// it now and then, because the cache keeps the most that it has ever needed of each size.
+/// Frees the blocks of records that this thread caches: up to 256 KiB, which count as allocated.
+/// Call it now and then, because the cache keeps the most that it has ever needed of each size.
 pub fn clear_cache() {
     BLOCKS.with_borrow_mut(Blocks::clear);
 }
@@ -83,13 +108,14 @@ pub(crate) fn take(length: usize) -> NonNull<u8> {
     let size = size(length);
     // During thread exit the block cache may be destroyed already, and `try_with` then fails.
     let kept = BLOCKS.try_with(|blocks| {
-        let blocks = &mut blocks.borrow_mut().0;
-        let blocks = blocks.get_mut(size)?;
-        let block = blocks.pop();
+        let cache = &mut *blocks.borrow_mut();
+        let blocks = cache.by_size.get_mut(size)?;
+        let block = blocks.pop()?;
+        cache.bytes -= bytes(size);
         if let Some(later) = blocks.iter().rev().nth(AHEAD - 1) {
             (0..bytes(size)).step_by(LINE).for_each(|at| fetch(later.as_ptr().wrapping_add(at)));
         }
-        block
+        Some(block)
     });
     if let Ok(Some(block)) = kept {
         return block;
@@ -112,8 +138,7 @@ pub(crate) unsafe fn give(block: NonNull<u8>, length: usize) {
             blocks.clear();
             return None;
         }
-        let room = |kept: &&mut Vec<_>| kept.len() < KEPT / bytes(size);
-        blocks.0.get_mut(size).filter(room).map(|kept| kept.push(block))
+        blocks.push(block, size)
     };
     if let Ok(Some(())) = BLOCKS.try_with(keep) {
         return;
@@ -130,7 +155,7 @@ mod tests {
     use super::*;
 
     fn kept(length: usize) -> usize {
-        BLOCKS.with(|blocks| blocks.borrow().0[size(length)].len())
+        BLOCKS.with(|blocks| blocks.borrow().by_size[size(length)].len())
     }
 
     #[test]
@@ -162,6 +187,18 @@ mod tests {
         }
         let kept = kept(length) * bytes(size(length));
         assert!(kept <= KEPT && kept > KEPT / 2, "{kept} bytes");
+    }
+
+    #[test]
+    fn all_size_classes_share_one_limit() {
+        let lengths = (SIZES - 8..SIZES).map(bytes);
+        let all = lengths.clone().flat_map(|length| vec![length; KEPT / length]);
+        for (block, length) in all.map(|length| (take(length), length)).collect::<Vec<_>>() {
+            // SAFETY: Each block is freed once.
+            unsafe { give(block, length) };
+        }
+        let cached: usize = lengths.map(|length| kept(length) * length).sum();
+        assert!((1..=MAX_CACHED_BYTES).contains(&cached), "{cached} bytes");
     }
 
     #[test]

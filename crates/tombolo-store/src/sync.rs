@@ -4,3 +4,11 @@
 pub(crate) use seize::{Collector, Guard, LocalGuard};
 pub(crate) use std::sync::Arc;
 pub(crate) use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
+
+/// Number of retired pointers that the writer passes to the collector together.
+pub(crate) const BATCH_LENGTH: usize = 256;
+
+/// Has `collector` free what this thread has retired, as soon as no reader can hold it.
+pub(crate) fn flush_thread(collector: &Collector) {
+    collector.enter().flush();
+}

@@ -65,6 +65,10 @@ unsafe impl Keyed for Item {
         std::slice::from_ref(unsafe { &self.0.as_ref().key })
     }
 
+    fn owned_bytes(&self) -> usize {
+        size_of::<Inner>()
+    }
+
     fn into_raw(self) -> NonNull<Inner> {
         std::mem::ManuallyDrop::new(self).0
     }

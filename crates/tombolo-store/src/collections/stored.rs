@@ -10,8 +10,9 @@ use super::shelf::{Shelf, State};
 use super::small::{Small, replaced};
 use crate::heap::Compaction;
 use crate::page::{Address, Kind, Row};
-use crate::record::{Gone, Rare, Record};
+use crate::record::{Attachment, Gone, Rare, Record};
 use parking_lot::{RwLock, RwLockWriteGuard};
+use std::any::Any;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Millis, Replacement};
@@ -85,7 +86,7 @@ impl Slot {
     #[inline]
     pub(crate) fn of(record: &Record) -> Option<&Slot> {
         let Rare::Attached(attached) = record.as_rare()? else { return None };
-        attached.downcast_ref()
+        (&**attached as &dyn Any).downcast_ref()
     }
 
     /// Returns a record with a new slot for the collection `key`, whose record is `old`. Changes of
@@ -133,6 +134,13 @@ impl Slot {
         let mut held = self.0.write();
         let next = Arc::make_mut(&mut held.large).trees_mut().nth(tree)?.compact(rank, compaction);
         Some(next.map_or((tree + 1, 0), |rank| (tree, rank)))
+    }
+}
+
+impl Attachment for Slot {
+    /// Takes the slot's lock. So the writer must drop a [`Changing`] before it replaces the record.
+    fn bytes(&self) -> usize {
+        self.0.read().counted.bytes
     }
 }
 

@@ -59,6 +59,11 @@ impl<P> Array<P> {
         self.groups.len()
     }
 
+    /// Bytes of the slots, without the items that they point to.
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.groups)
+    }
+
     /// Limit of the slots that may be occupied or freed. The rest stays empty, because searches end
     /// there. With this limit, almost every item lies in the group at which its search begins.
     pub(super) fn room(&self) -> usize {

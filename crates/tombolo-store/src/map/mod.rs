@@ -9,6 +9,7 @@
 //! - The writer first replaces or removes a pointer, and then *retires* it. The collector (`seize`)
 //!   drops it once every reader that was pinned at that moment has finished. Readers follow
 //!   pointers only while they are pinned, and what they find cannot outlive the [`Pin`].
+//!   [`retired`] explains how long a retired pointer can wait.
 //! - A shard that grows gets a new array with the same pointers, and the old array is retired. A
 //!   reader that still uses the old array was pinned before, so its items are not dropped either.
 //! - The writer itself may follow every pointer without a pin: only the writer retires items, and
@@ -20,21 +21,19 @@
 
 mod array;
 mod order;
+mod retired;
 
 use crate::sync::{Arc, AtomicPtr, Collector, Guard, LocalGuard, Ordering};
 use array::{Array, At};
 pub(crate) use order::POSITIONS;
 use order::{HashOrder, PART_BITS};
+use retired::{Retired, RetiredList};
 use std::cell::Cell;
 use std::iter;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::{NonNull, null_mut};
-
-/// Number of retired items that a thread collects before it looks for items that can be dropped.
-/// Looking costs a system call that interrupts the other processors.
-const RETIRED: usize = 256;
 
 /// Number of the lowest bits of a position that a walk ignores. The place of a step with another
 /// bit for each of two purposes is then still a whole number in every client's arithmetic.
@@ -61,6 +60,10 @@ pub(crate) unsafe trait Keyed: Send + Sync + Sized {
     fn has_key(&self, key: &[u8]) -> bool {
         self.key() == key
     }
+
+    /// An upper estimate of the bytes that dropping the item frees, including all that it owns
+    /// through pointers.
+    fn owned_bytes(&self) -> usize;
 
     /// Converts the item to a pointer, which then owns it.
     fn into_raw(self) -> NonNull<Self::Target>;
@@ -148,12 +151,13 @@ impl<T: Keyed> Map<T> {
             shards: (0..shards).map(|_| AtomicPtr::new(null_mut())).collect(),
             shard_bits,
             step,
-            collector: Collector::new().batch_size(RETIRED),
+            collector: retired::new_collector(),
             order: HashOrder::new(seed, shard_bits),
             owned: PhantomData,
         });
         let counts = (0..shards).map(|_| Count::default()).collect();
-        (Writer { map: Arc::clone(&map), counts, last: Cell::new(None) }, map)
+        let retired = RetiredList::new();
+        (Writer { map: Arc::clone(&map), counts, retired, last: Cell::new(None) }, map)
     }
 
     /// The hash of a key.
@@ -388,6 +392,7 @@ unsafe impl<T: Keyed> Send for Found<T> {}
 pub(crate) struct Writer<T: Keyed> {
     map: Arc<Map<T>>,
     counts: Box<[Count]>,
+    retired: RetiredList<T>,
     /// The item that was looked up last, because it is usually the next one to change. Every change
     /// of the map clears this field first, so that the pointer is always valid.
     last: Cell<Option<Found<T>>>,
@@ -478,27 +483,35 @@ impl<T: Keyed> Writer<T> {
         let items = items.count();
         let old = self.map.shards[shard].swap(Box::into_raw(Box::new(new)), Ordering::AcqRel);
         self.counts[shard] = Count { items, used: items };
-        if !old.is_null() {
+        if let Some(old) = NonNull::new(old) {
             // SAFETY: The array came out of a box, and new readers cannot find it any more.
             unsafe {
-                self.map.collector.retire(old, |array, _: &Collector| drop(Box::from_raw(array)));
+                let bytes = old.as_ref().bytes();
+                self.retired.push(Retired::Array(old), bytes, &self.map.collector);
             }
         }
     }
 
-    /// Frees the items that were removed, except those that readers still hold.
+    /// Frees the items that were removed, on whichever thread. If readers are pinned, the last of
+    /// them frees the items when it finishes.
     pub(crate) fn free_removed(&mut self) {
-        self.map.collector.enter().flush();
+        // SAFETY: The list only ever gets the collector of this map.
+        unsafe { self.retired.flush(&self.map.collector) };
     }
 
     fn retire(&mut self, item: NonNull<T::Target>) {
         // SAFETY: The item was just removed, so that new readers cannot find it, and only the map
-        // owned it. `Keyed` items may be dropped on any thread.
+        // owned it.
         unsafe {
-            self.map.collector.retire(item.as_ptr(), |item, _: &Collector| {
-                NonNull::new(item).into_iter().for_each(|item| drop(T::from_raw(item)));
-            });
+            let bytes = Ref::<T>::new(item).owned_bytes();
+            self.retired.push(Retired::Item(item), bytes, &self.map.collector);
         }
+    }
+}
+
+impl<T: Keyed> Drop for Writer<T> {
+    fn drop(&mut self) {
+        self.free_removed();
     }
 }
 

@@ -1,6 +1,7 @@
 //! Content of a key: usually a single event, but there can also be siblings or a pending batch.
 
 use super::Record;
+use crate::map::Keyed;
 use std::any::Any;
 use std::slice;
 use std::sync::Arc;
@@ -37,7 +38,13 @@ pub(crate) enum Rare {
     /// A change that belongs to a batch.
     Pending(Pending),
     /// No event, but an object that belongs to the key: a large collection.
-    Attached(Arc<dyn Any + Send + Sync>),
+    Attached(Arc<dyn Attachment>),
+}
+
+/// An object that a record owns in place of a value.
+pub(crate) trait Attachment: Any + Send + Sync {
+    /// Bytes of memory that the object keeps allocated, including any that it shares with others.
+    fn bytes(&self) -> usize;
 }
 
 /// The content of a key before and after a batch. Neither of the two is pending itself.
@@ -66,6 +73,16 @@ impl Rare {
         committed: &Arc<AtomicBool>,
     ) -> Rare {
         Rare::Pending(Pending { before, after, committed: Arc::clone(committed) })
+    }
+
+    /// An upper estimate of the bytes that dropping this content frees.
+    pub(super) fn owned_bytes(&self) -> usize {
+        match self {
+            Rare::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
+            // `after` does not count, because it takes the place of the pending record in the map.
+            Rare::Pending(pending) => pending.before.as_ref().map_or(0, Record::owned_bytes),
+            Rare::Attached(attachment) => attachment.bytes(),
+        }
     }
 }
 

@@ -412,6 +412,11 @@ unsafe impl Keyed for Record {
         Record::has_key(self, key)
     }
 
+    #[inline]
+    fn owned_bytes(&self) -> usize {
+        self.length() + self.as_rare().map_or(0, Rare::owned_bytes)
+    }
+
     fn into_raw(self) -> NonNull<Header> {
         std::mem::ManuallyDrop::new(self).0
     }

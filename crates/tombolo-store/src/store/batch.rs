@@ -232,9 +232,7 @@ impl ConcurrentStore {
     fn publish(&mut self, batch: &mut Batch) {
         self.is_committing = true;
         let mut committed: Option<Arc<AtomicBool>> = None;
-        let mut replaced = 0;
         let mut pending = |key: &[u8], before: Option<&Record>, after: Option<Record>| {
-            replaced += before.map_or(0, Record::size);
             let is_there = before.is_some() || after.is_some();
             let rare = Rare::pending(before.cloned(), after, committed.get_or_insert_default());
             is_there.then(|| Record::rare(key, rare))
@@ -268,8 +266,6 @@ impl ConcurrentStore {
             self.end_change(batch.drafts.get_index(number).expect("it is a draft").0, changed);
         }
         self.is_committing = false;
-        // The pending records have held the old ones until here.
-        self.note_removed(replaced);
     }
 
     /// Does [`Store::walk`](tombolo_core::Store::walk).

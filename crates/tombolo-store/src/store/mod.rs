@@ -35,10 +35,6 @@ const STEP: u64 = 64;
 /// Number of slot groups that one step of a walk over collections examines.
 const PAGES_STEP: u64 = 2;
 
-/// Bytes of removed records after which their memory is freed. Small records are freed sooner, in
-/// groups of a fixed number.
-const REMOVED: usize = 512 << 10;
-
 /// Order of a table's keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Order {
@@ -77,7 +73,6 @@ impl Records {
             records: Arc::clone(&records),
             writer,
             pages: pages_writer,
-            removed: 0,
             batch: Batch::default(),
             moving: Moving::default(),
             arrivals: Arrivals::default(),
@@ -96,8 +91,6 @@ pub struct ConcurrentStore {
     writer: Writer<Record>,
     /// The collections, by their keys.
     pages: Writer<Record>,
-    /// Number of bytes of records that were removed and are perhaps not freed yet.
-    removed: usize,
     batch: Batch,
     moving: Moving,
     arrivals: Arrivals,
@@ -118,6 +111,16 @@ impl ConcurrentStore {
     pub fn capture(&mut self, grain: Grain, room: usize) -> Capture {
         assert!(!self.batch.is_open, "a capture holds whole batches");
         self.captures.begin(&self.records, grain, room)
+    }
+
+    /// Frees the memory of all records that were removed or overwritten.
+    ///
+    /// Writes do that only in batches, so up to 1 MiB stays allocated after the last write. Call
+    /// this function some time after a write, on any thread. It costs a system call if there is
+    /// something to free.
+    pub fn free_removed(&mut self) {
+        self.writer.free_removed();
+        self.pages.free_removed();
     }
 
     /// Replaces the record of a key that belongs to no collection with the result of `change`.
@@ -147,23 +150,12 @@ impl ConcurrentStore {
         }
         self.count_bytes(before, after);
         self.records.count_change(self.is_committing);
-        self.note_removed(before);
     }
 
     /// Updates the byte count for a changed key.
     fn count_bytes(&self, before: usize, after: usize) {
         let bytes = self.records.bytes.load(Ordering::Relaxed) + after - before;
         self.records.bytes.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Frees the removed records once enough bytes of them have accumulated.
-    fn note_removed(&mut self, bytes: usize) {
-        self.removed += bytes;
-        if self.removed >= REMOVED {
-            self.removed = 0;
-            self.writer.free_removed();
-            self.pages.free_removed();
-        }
     }
 
     fn has_string(&self, key: &[u8]) -> bool {

@@ -96,20 +96,21 @@ impl ConcurrentStore {
         let collections = &self.records.collections;
         let place = self.pages.place(key);
         let old = place.get();
-        let replaced = old.as_deref().map(Record::length);
+        let existed = old.is_some();
         match change(old.as_deref()) {
             Some(record) => {
-                if replaced.is_none() {
+                if !existed {
                     collections.count_item(true);
                 }
                 place.put(record);
             }
             None => {
                 place.remove();
-                replaced.inspect(|_| collections.count_item(false));
+                if existed {
+                    collections.count_item(false);
+                }
             }
         }
-        self.note_removed(replaced.unwrap_or(0));
     }
 
     /// Does [`Store::announce_expiry`].

@@ -6,6 +6,12 @@ pub(crate) use loom::sync::Arc;
 use loom::sync::Mutex;
 pub(crate) use loom::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 
+/// Each retired pointer goes to the collector at once, so that it is freed as early as allowed.
+pub(crate) const BATCH_LENGTH: usize = 1;
+
+/// Does nothing, because this collector has no batches.
+pub(crate) fn flush_thread(_: &Collector) {}
+
 /// A collector that drops retired items as soon as nobody is pinned.
 pub(crate) struct Collector(Mutex<State>);
 
@@ -80,8 +86,6 @@ pub(crate) trait Guard {
     fn protect<T>(&self, place: &AtomicPtr<T>, _: Ordering) -> *mut T {
         place.load(Ordering::Acquire)
     }
-
-    fn flush(&self) {}
 }
 
 impl Guard for LocalGuard<'_> {}

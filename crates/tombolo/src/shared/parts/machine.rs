@@ -269,9 +269,14 @@ impl Machine {
     /// Does one step of the core's upkeep. Returns true if the current round has more to do.
     pub(in crate::shared) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: Sweep) -> bool {
         let has_more = self.table.upkeep(steady, now, sweep);
-        if !has_more && self.table.needs_upkeep() {
+        if has_more {
+            return true;
+        }
+        // Every change lists the table for a round of upkeep, so this follows the last write.
+        self.table.store_mut().free_removed();
+        if self.table.needs_upkeep() {
             self.unkept.enter();
         }
-        has_more
+        false
     }
 }

@@ -7,7 +7,7 @@ use crate::shared::SharedTable;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Cursor, Sweep};
+use tombolo_core::{Cursor, Store, Sweep};
 
 /// Least time for which the upkeep task works on tables before it yields.
 const TURN: Duration = Duration::from_micros(500);
@@ -67,6 +67,9 @@ impl Tables {
                 while let Some(from) = next {
                     next = table.peek(|machine| machine.wipe(&from));
                 }
+                // A dropped table gets no more upkeep, which would otherwise do these two steps.
+                while table.peek(|machine| machine.store_mut().take_cleared()).is_some() {}
+                table.peek(|machine| machine.store_mut().free_removed());
                 table.access().running().cancel();
             }
         });
