@@ -61,6 +61,10 @@ pub trait Host: Send + Sync + 'static {
     /// Makes sure that no later command counts as one of those that a recovery has lost.
     fn skip_lost(&self) -> io::Result<()>;
 
+    /// Returns an estimate of the size of the state in bytes. It must not wait for a lock that a
+    /// command can hold for long.
+    fn state_bytes(&self) -> u64;
+
     /// Begins to capture the state after the last command.
     fn capture(&self) -> Capture;
 

@@ -24,6 +24,13 @@ const OVERHEAD: u64 = 512;
 /// Bytes of entries that call for a snapshot, however small the state is.
 const LEAST_GROWTH: u64 = 16 << 20;
 
+/// The same when a snapshot costs next to nothing, or has no writes to compete with.
+const LEAST_IDLE_GROWTH: u64 = 256 << 10;
+
+/// Factor by which the log may exceed the size of the state before it is worth a snapshot, even if
+/// the last snapshot was larger.
+const MAX_LOG_TO_STATE: u64 = 8;
+
 /// The host, and the place of its state in the log. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Machine(Arc<Shared>);
@@ -65,9 +72,23 @@ impl Machine {
         self.0.dir.as_deref()
     }
 
-    /// Returns true if the log has grown by as much as a snapshot would take.
-    pub(crate) fn is_due(&self) -> bool {
-        self.0.grown.load(Relaxed) > self.allowed_growth()
+    /// Returns true if a snapshot should be taken, so that the log can be purged.
+    ///
+    /// Usually that is when the log has grown by the size of the last snapshot. But each entry of
+    /// the log takes memory, which a client expects back when it deletes its data. For example,
+    /// after `FLUSHALL` of 1 GB the log could otherwise stay at 1 GB for ever, with an index of 300
+    /// MB. So a snapshot is also due if the state is much smaller than the log.
+    ///
+    /// A node without a directory has whole entries in memory, and its snapshots are empty. It
+    /// takes them often.
+    pub(crate) fn is_due(&self, is_idle: bool) -> bool {
+        let grown = self.0.grown.load(Relaxed);
+        if self.dir().is_none() {
+            return grown > LEAST_IDLE_GROWTH;
+        }
+        let least = if is_idle { LEAST_IDLE_GROWTH } else { LEAST_GROWTH };
+        grown > self.allowed_growth()
+            || grown > least && grown / MAX_LOG_TO_STATE > self.0.host.state_bytes()
     }
 
     /// Makes a snapshot due, however little the log has grown.

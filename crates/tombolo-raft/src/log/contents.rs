@@ -185,8 +185,14 @@ impl Contents {
                 slot.place = Some(*place);
             }
         }
+        self.shrink_cache(CACHE);
+    }
+
+    /// Drops the oldest entries from memory until the rest weighs at most `limit`. Entries that are
+    /// not on disk yet stay.
+    pub(super) fn shrink_cache(&mut self, limit: u64) {
         for (index, slot) in self.slots.range_mut(self.cached_from..) {
-            if self.cached <= CACHE || slot.place.is_none() {
+            if self.cached <= limit || slot.place.is_none() {
                 break;
             }
             if slot.entry.take().is_some() {

@@ -79,6 +79,11 @@ impl Log {
         self.0.shared.state.lock().contents.weight
     }
 
+    /// Drops the entries that are on disk from memory. Later reads fetch them from their files.
+    pub(crate) fn empty_cache(&self) {
+        self.0.shared.state.lock().contents.shrink_cache(0);
+    }
+
     /// Returns true if one write to the disk has taken seconds, and has not ended.
     pub(crate) fn hangs(&self) -> bool {
         let since = self.0.shared.state.lock().writing;

@@ -48,6 +48,8 @@ pub(super) struct Manager {
     pub(super) stage: Stage,
     /// An index that the leader has applied, and that this node is to reach next.
     pub(super) goal: Option<u64>,
+    /// The index of the last entry of the log, and the time of the first tick that saw it.
+    pub(super) last_append: (Option<u64>, Instant),
 }
 
 /// Files that this node cannot use.
@@ -77,6 +79,7 @@ impl Manager {
             changing: None,
             stage: Stage::Loading,
             goal: None,
+            last_append: (None, Instant::now()),
         }
     }
 

@@ -14,7 +14,11 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 use tombolo_platform::random;
+
+/// Time without a new entry after which the log gives back the memory that only speeds up writes.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 impl Group {
     /// Runs this node's part until `stop`, and then closes the files.
@@ -141,12 +145,19 @@ impl Manager {
 
     /// Begins a snapshot when one is due, and drops the entries that the last one covers. Those
     /// that a linked member lacks stay, while the log has room for them.
-    async fn compact(&self, replica: &Replica, metrics: &Metrics) {
+    async fn compact(&mut self, replica: &Replica, metrics: &Metrics) {
+        if self.last_append.0 != metrics.last_log_index {
+            self.last_append = (metrics.last_log_index, Instant::now());
+        }
+        let is_idle = self.last_append.1.elapsed() >= IDLE_AFTER;
+        if is_idle {
+            replica.log.empty_cache();
+        }
         // An error of a trigger is a fault, which the next tick finds.
         if self.group.wants_snapshot.swap(false, Relaxed) {
             replica.machine.make_due();
         }
-        if replica.machine.is_due() {
+        if replica.machine.is_due(is_idle) {
             let _ = replica.raft.trigger().snapshot().await;
         }
         let Some(snapshot) = metrics.snapshot else { return };

@@ -233,6 +233,11 @@ impl Host for Node {
         Ok(())
     }
 
+    fn state_bytes(&self) -> u64 {
+        let tables = self.0.upgrade().map(|it| it.engine.tables().all()).unwrap_or_default();
+        tables.iter().filter(|it| it.is_strict()).map(|it| it.records().bytes() as u64).sum()
+    }
+
     fn capture(&self) -> Capture {
         self.strict().map_or_else(
             |error| Box::new(|_: &mut dyn io::Write| Err(error)) as Capture,
