@@ -24,6 +24,9 @@ use std::rc::Rc;
 /// A Lua state is reused for the next script only if it uses less memory than this.
 const KEPT_MEMORY: usize = 8 << 20;
 
+/// Bytes of garbage that a reused Lua state may hold, beyond what Lua's own collector tolerates.
+const KEPT_GARBAGE: usize = 128 << 10;
+
 /// Size up to which the buffers for a script's commands are kept, in bytes.
 const KEPT_BUFFER: usize = 64 << 10;
 
@@ -97,7 +100,7 @@ pub(super) fn with_engine<R>(
             let ready = READY.with(|ready| ready[purpose as usize].take());
             let engine = ready.map_or_else(|| Engine::new(purpose).map(Box::new), Ok)?;
             let result = engine.prepare(input).and_then(|()| use_it(&engine));
-            if engine.lua.used_memory() < KEPT_MEMORY {
+            if engine.lua.used_memory() < KEPT_MEMORY && engine.drop_garbage().is_ok() {
                 READY.with(|ready| ready[purpose as usize].set(Some(engine)));
             }
             result
@@ -215,6 +218,8 @@ pub(super) struct Engine {
     /// Lua's own `load`.
     load: Function,
     compiled: Cache,
+    /// Lua's memory after the last full collection, in bytes.
+    live_bytes: Cell<usize>,
     /// Function of the prelude that runs a script.
     run: Function,
     /// Function of the prelude that runs a function of a library.
@@ -248,6 +253,7 @@ impl Engine {
         let restore_json = Box::new(restore_json);
         let compiled = Cache::default();
         Ok(Engine {
+            live_bytes: Cell::new(lua.used_memory()),
             lua,
             state,
             random,
@@ -258,6 +264,22 @@ impl Engine {
             run_function,
             load_library,
         })
+    }
+
+    /// Collects the garbage of the last script, if there is much.
+    ///
+    /// Lua collects only while it runs. So the large arguments of a thread's last script would stay
+    /// in memory until that thread runs further scripts. Lua's own collector lets the memory
+    /// double, so small scripts never cause a collection here.
+    fn drop_garbage(&self) -> mlua::Result<()> {
+        if self.lua.used_memory() > 2 * self.live_bytes.get() + KEPT_GARBAGE {
+            // These two variables still refer to the arguments of the last script.
+            self.lua.globals().raw_set("KEYS", Value::Nil)?;
+            self.lua.globals().raw_set("ARGV", Value::Nil)?;
+            self.lua.gc_collect()?;
+            self.live_bytes.set(self.lua.used_memory());
+        }
+        Ok(())
     }
 
     /// Resets all that an earlier script can have changed.
