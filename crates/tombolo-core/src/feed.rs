@@ -26,6 +26,9 @@ const EXPIRIES: usize = 256;
 /// Bytes after which such a step ends early, so that watchers do not fall behind.
 const EXPIRED_BYTES: usize = 256 << 10;
 
+/// Milliseconds for which the feed keeps a change that is larger than its limit.
+const OVERSIZED_RETENTION: u64 = 5_000;
+
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum ChangeKind {
@@ -87,6 +90,8 @@ struct Open {
     bytes: usize,
     /// The number of the last change.
     head: u64,
+    /// The number of the last change that exceeded the limit, and when upkeep first saw it.
+    oversized: Option<(u64, Millis)>,
     /// The value of `head` at the last call of [`Feed::take_changed`].
     taken: u64,
     /// Owners that went up or down, and whose records are being scanned.
@@ -141,6 +146,25 @@ impl Feed {
         open.bytes = 0;
         // Even a watcher that has read every change must miss one.
         open.head += 1;
+    }
+
+    /// Returns true if the feed holds a single change that is larger than its limit.
+    pub fn is_over_limit(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.bytes > self.limit)
+    }
+
+    /// Drops a change that is larger than the limit, once watchers have had time to read it.
+    ///
+    /// Usually the next change pushes it out. But if the last write to a table deletes a value of
+    /// 50 MB, the feed would keep that value for as long as the table is idle.
+    pub fn drop_oversized(&mut self, now: Millis) {
+        let Some(open) = self.open.as_mut().filter(|open| open.bytes > self.limit) else { return };
+        open.oversized.take_if(|(number, _)| *number != open.head);
+        let (_, since) = *open.oversized.get_or_insert((open.head, now));
+        if now.since(since) >= OVERSIZED_RETENTION {
+            open.changes.clear();
+            open.bytes = 0;
+        }
     }
 
     /// Returns true if there were changes since the last call.

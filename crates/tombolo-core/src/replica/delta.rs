@@ -108,8 +108,9 @@ impl Delta {
         self.discarded.drain(..)
     }
 
+    /// Forgets the last change.
     #[inline]
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.removed.clear();
         self.events.clear();
         self.discarded.clear();

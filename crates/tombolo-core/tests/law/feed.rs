@@ -2,7 +2,7 @@
 
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
-use tombolo_core::{Change, ChangeKind, Limits, Millis, TooOld};
+use tombolo_core::{Change, ChangeKind, Limits, Millis, Sweep, TooOld};
 
 const NOW: Millis = Millis(1_000);
 
@@ -192,4 +192,20 @@ fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
     here.write(NOW, b"k", put(&vec![0; 2 * Limits::default().feed_bytes]));
     assert_eq!(told(&here, head + 8).len(), 1);
     assert!(here.table.take_changed() && !here.table.take_changed());
+}
+
+#[test]
+fn an_idle_table_drops_a_change_that_is_larger_than_the_limit() {
+    let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
+    let head = here.table.watch();
+    here.write(NOW, b"k", put(&vec![0; 2 * Limits::default().feed_bytes]));
+    for later in [0, 1_000] {
+        while here.table.upkeep(NOW.plus(later), NOW, Sweep::All) {}
+        assert_eq!(told(&here, head).len(), 1, "watchers have time to read the change");
+        assert!(here.table.needs_upkeep());
+    }
+    while here.table.upkeep(NOW.plus(10_000), NOW, Sweep::All) {}
+    assert_eq!(here.table.changes_since(head, 1), Err(TooOld));
+    assert_eq!(here.table.changes_since(head + 1, 1), Ok(Vec::new()));
+    assert!(!here.table.needs_upkeep());
 }
