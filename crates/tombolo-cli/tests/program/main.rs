@@ -14,6 +14,7 @@ mod frozen;
 mod healing;
 mod import;
 mod membership;
+mod memory;
 mod operate;
 mod overload;
 mod pauses;
