@@ -23,6 +23,9 @@ const MESSAGE_LIMIT: usize = 128 * 1024 * 1024;
 /// Queue size in bytes at which no more sync pieces are added.
 pub(crate) const ROOM: usize = 256 * 1024;
 
+/// A lane that writes fewer bytes between two calls of [`Lane::shrink_if_quiet`] is quiet.
+const QUIET_BYTES: u64 = 16 * 1024;
+
 /// Largest number of bytes that are encrypted before the socket takes them.
 const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 
@@ -66,6 +69,10 @@ struct Queue {
     entries: usize,
     /// True after an overflow. All further ops are dropped until the rest of the queue is written.
     overflowed: bool,
+    /// The value of [`Lane::written`] at the last call of [`Lane::shrink_if_quiet`].
+    written_before: u64,
+    /// True if the next flush that empties the lane is to free its large buffers.
+    should_shrink: bool,
     tally: Tally,
 }
 
@@ -344,9 +351,26 @@ impl Lane {
             return None;
         }
         queue.largest = 0;
+        if std::mem::take(&mut queue.should_shrink) {
+            out.packets.shrink();
+            queue.messages.shrink();
+            queue.ops.shrink();
+        }
         // Everything from before an overflow is written by now, so new attachments may follow.
         let resumed = std::mem::take(&mut queue.overflowed);
         Some(if resumed { Flushed::Resumed } else { Flushed::Empty })
+    }
+
+    /// Has the lane free its large buffers, if it has written little since the last call.
+    ///
+    /// After a burst of writes the three buffers keep up to 1 MiB each for the next burst. The next
+    /// flush frees them, which on an idle link is that of a ping. This function cannot do so
+    /// itself: a thread that locks the outgoing buffer must also write what others queue meanwhile.
+    pub(crate) fn shrink_if_quiet(&self) {
+        let mut queue = self.queue.lock();
+        let written = self.written.load(Relaxed);
+        let before = std::mem::replace(&mut queue.written_before, written);
+        queue.should_shrink = written.wrapping_sub(before) < QUIET_BYTES;
     }
 
     /// Returns the time for which bytes have waited without any progress on the socket. It must be

@@ -118,6 +118,14 @@ impl Packets {
         }
     }
 
+    /// Frees the buffers of an empty queue, unless they are small.
+    pub(super) fn shrink(&mut self) {
+        let capacity = self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>();
+        if self.is_empty() && capacity > SMALL_CAPACITY {
+            *self = Packets::default();
+        }
+    }
+
     fn clear_tail(&mut self) {
         let is_underused = self.tail.capacity() > SMALL_CAPACITY.max(8 * self.tail.len());
         self.underused = if is_underused { self.underused + 1 } else { 0 };
@@ -146,6 +154,17 @@ mod tests {
         };
         assert!(pass(100_000) >= 100_000);
         assert!(pass(100) <= SMALL_CAPACITY);
+    }
+
+    #[test]
+    fn only_an_empty_queue_shrinks() {
+        let mut queue = Packets::default();
+        queue.push(&Packet::Copied(vec![0; 100_000].into()));
+        queue.shrink();
+        assert_eq!(queue.len(), 100_000);
+        queue.consume(100_000);
+        queue.shrink();
+        assert_eq!(queue.tail.capacity(), 0);
     }
 
     #[test]

@@ -274,6 +274,10 @@ impl Machine {
         }
         // Every change lists the table for a round of upkeep, so this follows the last write.
         self.table.store_mut().free_removed();
+        // The encoder keeps the buffer of its largest packet, up to 1 MiB in each table.
+        if self.peers.outgoing.count() == 0 {
+            self.peers.outgoing = Ops::default();
+        }
         if self.table.needs_upkeep() {
             self.unkept.enter();
         }

@@ -156,9 +156,11 @@ impl Links {
         life.runtime().spawn(async move { topics.end_source(process.0, may_have_lost) });
     }
 
-    /// Measures the memory of the node, with the bytes that wait in queues.
+    /// Measures the memory of the node, with the bytes that wait in queues. Also has quiet links
+    /// free their spare buffers, which count as used memory.
     pub(in crate::engine) fn measure_memory(&self, tables: &Tables) {
         let links = self.mesh.links();
+        links.iter().for_each(|link| link.data.shrink_if_quiet());
         let queued: u64 = links.iter().map(|it| it.data.waiting() + it.topics.waiting()).sum();
         tables.memory().look(queued as usize + self.topics.waiting());
     }
