@@ -131,8 +131,7 @@ pub struct Done {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// This node has no procedure of this name, and the leader cannot run it: the leader lacks it
-    /// too, or it reads concurrent values that a function of the program decides.
+    /// Neither the leader nor this node has a procedure of this name.
     #[error("neither the leader nor this node can run the procedure; set it on every node")]
     NoProcedure,
     /// The procedure ended with a panic, and its message is in the leader's log.
@@ -154,11 +153,18 @@ pub enum Refused {
     /// The call takes more memory than the leader can give to one client.
     #[error("the call takes more memory than a node can give to one client; split it")]
     TooLarge,
+    /// The procedure reads a key with concurrent values, which the application's resolver has to
+    /// merge first. Only the calling node does that, and it lacks the procedure.
+    #[error(
+        "the procedure reads a key with an unresolved conflict, so it must run on this node; \
+         nothing was written; set the procedure on every node"
+    )]
+    UnresolvedConflict,
 }
 
 impl Refused {
     /// All refusals, in the order of their numbers.
-    pub const ALL: [Refused; 7] = [
+    pub const ALL: [Refused; 8] = [
         Refused::NoProcedure,
         Refused::Panicked,
         Refused::Changed,
@@ -166,6 +172,7 @@ impl Refused {
         Refused::Overdue,
         Refused::TooLarge,
         Refused::Contended,
+        Refused::UnresolvedConflict,
     ];
 
     /// Returns the place in [`Refused::ALL`], by which the leader of a strict table names it.
@@ -178,6 +185,7 @@ impl Refused {
             Refused::Overdue => 4,
             Refused::TooLarge => 5,
             Refused::Contended => 6,
+            Refused::UnresolvedConflict => 7,
         }
     }
 }

@@ -29,6 +29,7 @@ const NO_PROCEDURE: u8 = 4;
 const PANICKED: u8 = 5;
 const CONTENDED: u8 = 6;
 const CHANGED: u8 = 7;
+const UNRESOLVED_CONFLICT: u8 = 8;
 const MEMORY: u8 = 9;
 const OVERDUE: u8 = 10;
 const TOO_LARGE: u8 = 11;
@@ -167,6 +168,7 @@ fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
         Refused::Panicked => out.push(PANICKED),
         Refused::Contended => out.push(CONTENDED),
         Refused::Changed => out.push(CHANGED),
+        Refused::UnresolvedConflict => out.push(UNRESOLVED_CONFLICT),
         _ => unreachable!("clippy refuses a reason without an arm"),
     }
 }
@@ -190,6 +192,7 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
         PANICKED => refused(Refused::Panicked),
         CONTENDED => refused(Refused::Contended),
         CHANGED => refused(Refused::Changed),
+        UNRESOLVED_CONFLICT => refused(Refused::UnresolvedConflict),
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),

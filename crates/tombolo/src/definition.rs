@@ -197,7 +197,7 @@ impl<'a, H: Handle> Definition<'a, H> {
             }
         }
         // The table may have come from a snapshot or a peer, with conflicts that waited for this.
-        raw.shared.with(|table| table.end_alarms());
+        raw.with(|table| table.end_alarms());
     }
 }
 
@@ -255,7 +255,7 @@ fn check_shapes<H: Handle>(raw: &RawTable) -> Result<(), CreateError> {
         return Ok(());
     }
     let wanted = [("keys", Shape::of::<H::Key>()), ("values", Shape::of::<H::Value>())];
-    let parts = || wanted.iter().zip(&raw.shared.shapes).filter(|(it, _)| it.1 != Shape::Any);
+    let parts = || wanted.iter().zip(raw.shapes()).filter(|(it, _)| it.1 != Shape::Any);
     for ((part, shape), known) in parts() {
         if let Some(known) = known.get().filter(|known| *known != shape) {
             let name = raw.name();

@@ -21,10 +21,10 @@ mod memory;
 mod mesh;
 mod model;
 mod node;
+mod orphans;
 mod patience;
 mod report;
 mod sequencer;
-mod shared;
 mod snapshot;
 mod strays;
 #[cfg_attr(not(feature = "strict"), path = "strict/absent.rs")]
@@ -104,7 +104,7 @@ pub mod raw {
     pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
-    pub use crate::table::transact::Call;
+    pub use crate::table::write::Call;
     pub use crate::table::{RawTable, Value};
     pub use crate::topics::LocalTopics;
     pub use crate::watch::{Filter, Watch};

@@ -138,6 +138,14 @@ impl<T> PatientMutex<T> {
     }
 }
 
+/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
+/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
+/// may take 10 ms.
+pub(crate) async fn give_way() {
+    std::thread::yield_now();
+    tokio::task::yield_now().await;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

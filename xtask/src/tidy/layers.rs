@@ -5,6 +5,8 @@
 //! these modules, so that a folder lies wholly above or below each of its neighbours.
 //!
 //! Only the parts of the engine have a list. A part in one file could otherwise use the engine.
+//!
+//! One file of the library is exempt for two imports: see [`TABLE_TO_NODE`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,6 +36,10 @@ const PARTS: [&str; 9] = [
     "membership",
 ];
 
+/// The modules that `table/mod.rs` of the library may import although they lie above it. The engine
+/// owns all tables, and the handle of a table refers back to the node to reach the leader.
+const TABLE_TO_NODE: [&str; 2] = ["engine", "handle"];
+
 /// The imports from one module to another.
 type Edges<'i, 'a> = BTreeMap<(&'i [String], &'i [String]), Vec<&'i Import<'a>>>;
 
@@ -44,8 +50,9 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for folder in folders.filter(is_shipped) {
         let modules = Modules::read(folder, files);
-        let imports = modules.imports();
+        let mut imports = modules.imports();
         if folder == LIBRARY {
+            imports.retain(|import| !is_table_to_node(import));
             violations.extend(imports.iter().filter_map(check_part));
         }
         let mut of_files = Edges::new();
@@ -68,6 +75,10 @@ pub fn check(files: &[File]) -> Vec<Violation> {
         }
     }
     violations
+}
+
+fn is_table_to_node(import: &Import<'_>) -> bool {
+    import.from == ["table"] && TABLE_TO_NODE.iter().any(|module| import.to == [*module])
 }
 
 /// Refuses an import by which a part uses the engine, or a part that is not before it.

@@ -91,6 +91,7 @@ fn reply() -> impl Strategy<Value = Reply> {
         });
     let refused = prop_oneof![
         Just(Refused::Changed),
+        Just(Refused::UnresolvedConflict),
         Just(Refused::TooLarge),
         Just(Refused::Overdue),
         Just(Refused::NoProcedure),

@@ -4,9 +4,8 @@ use crate::clock::ClockOffset;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::node::Node;
-use crate::shared::SharedTable;
-use crate::shared::capture::capture_all;
 use crate::table::RawTable;
+use crate::table::capture::capture_all;
 use tombolo_core::Millis;
 use tombolo_data::Value;
 use tombolo_store::Capture;
@@ -113,10 +112,9 @@ impl Node {
         for table in tables {
             self.confirm(table).await?;
         }
-        let tables: Vec<&SharedTable> = tables.iter().map(|table| &*table.shared).collect();
-        let (captures, now) = capture_all(&tables)
+        let (captures, now) = capture_all(tables)
             .map_err(|table| BackupError::CatchingUp { table: table.name().to_owned() })?;
-        let begun = |(table, capture): (&SharedTable, Capture)| {
+        let begun = |(table, capture): (&RawTable, Capture)| {
             let at = if table.is_strict() { table.now() } else { now };
             TableCapture {
                 name: table.name().to_owned(),
@@ -125,7 +123,7 @@ impl Node {
                 offset: table.clock_offset(),
             }
         };
-        Ok(tables.into_iter().zip(captures).map(begun).collect())
+        Ok(tables.iter().zip(captures).map(begun).collect())
     }
 
     /// Waits until this node has every acknowledged write of a strict table.

@@ -3,11 +3,11 @@
 use super::format::{self, Header, Item};
 use super::report::{RestoreError, Restored, RestoredTable};
 use super::target::Target;
-use crate::engine::schedule::give_way;
 use crate::model::debug_as;
 use crate::node::Node;
-use crate::shared::SharedTable;
+use crate::patience::give_way;
 use crate::snapshot::{Content, Reader, content};
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tombolo_core::{Declaration, Dot, Incarnation, VersionVector};
@@ -212,7 +212,7 @@ impl Restore {
     async fn confirm(&self, targets: &[Target]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
-        let tables = tables.filter(|table| !table.is_strict()).map(|table| &table.shared);
+        let tables = tables.filter(|table| !table.is_strict());
         let wanted: Vec<_> =
             tables.map(|table| (table, table.peek(|table| table.seen()))).collect();
         let begun = current().steady();
@@ -237,7 +237,7 @@ impl Restore {
 }
 
 /// Returns true unless `peer` is known to have every write of a table that `seen` covers.
-fn lacks(table: &SharedTable, peer: Incarnation, seen: &VersionVector) -> bool {
+fn lacks(table: &RawTable, peer: Incarnation, seen: &VersionVector) -> bool {
     table.peek(|table| seen.iter().any(|(origin, seq)| !table.peer_has(peer, Dot { origin, seq })))
 }
 

@@ -2,9 +2,9 @@
 
 use super::report::{RestoreError, RestoredTable};
 use crate::clock::now;
-use crate::engine::schedule::give_way;
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
+use crate::patience::give_way;
 use crate::snapshot::content;
 use crate::table::RawTable;
 use std::collections::HashSet;
@@ -139,7 +139,7 @@ impl Target {
         let Some(table) = &self.table else {
             return Comparison::begin(piece, Value::Missing, false, now());
         };
-        let has_ttl = table.shared.rules().ttl.is_some();
+        let has_ttl = table.rules().ttl.is_some();
         table.look(|at| {
             let now = tombolo_data::time::millis_at(at.now());
             at.value(piece.key, |held| Comparison::begin(piece, held, has_ttl, now))

@@ -74,7 +74,8 @@ impl Lock {
         let put = Edit::Put { value: holder.token.clone(), expiry: Expiry::In(lease) };
         let Place { raw, ack, timeout, .. } = &self.place;
         let take = [AtomicOp { expect: Expect::Absent, ..self.place.op(put) }];
-        let (acked, results) = raw.operate(&take, Order::Leader, *ack, *timeout).await?;
+        let (acked, results) =
+            raw.operate(&take, Order::Leader, *ack, *timeout).await?.acknowledged()?;
         if !matches!(results[..], [AtomicResult::Done(_)]) {
             guard.holder = None;
             return Ok(None);
@@ -134,7 +135,8 @@ impl Holder {
     async fn edit(self, edit: Edit) -> Result<bool, WriteError> {
         let Place { raw, ack, timeout, .. } = &self.place;
         let ops = [AtomicOp { expect: Expect::Value(self.token), ..self.place.op(edit) }];
-        let (_, results) = raw.operate(&ops, Order::Leader, *ack, *timeout).await?;
+        let (_, results) =
+            raw.operate(&ops, Order::Leader, *ack, *timeout).await?.acknowledged()?;
         Ok(matches!(results[..], [AtomicResult::Done(_)]))
     }
 }

@@ -4,8 +4,8 @@ use crate::clock::{self, steady};
 use crate::engine::parts::links::sending::Unflushed;
 use crate::engine::parts::tables::registry::Host;
 use crate::engine::{Engine, trace};
-use crate::shared::SharedTable;
 use crate::swim::{Swim, SwimError};
+use crate::table::RawTable;
 use std::sync::Arc;
 use tombolo_core::{
     Declaration, DeclarationMismatch, DeclareError, Effect, Event, Millis, Node, TableView,
@@ -32,9 +32,9 @@ impl Engine {
         self: &Arc<Self>,
         name: &str,
         declaration: Declaration,
-    ) -> Result<Option<Arc<SharedTable>>, DeclareError> {
+    ) -> Result<Option<RawTable>, DeclareError> {
         // The node machine may wait for a large transaction, and most tables are open already.
-        let is_same = |table: &Arc<SharedTable>| *table.declaration() == declaration;
+        let is_same = |table: &RawTable| table.declaration() == declaration;
         if let Some(table) = self.tables.named(name).filter(is_same) {
             return Ok(Some(table));
         }
@@ -46,7 +46,7 @@ impl Engine {
             if is_same(&table) || table.epochs().knew(&declaration) {
                 return Ok(Some(table));
             }
-            let theirs = (*table.declaration()).clone();
+            let theirs = table.declaration();
             let peer = self.me().name.clone();
             let found = DeclarationMismatch { table: name.into(), peer, ours: declaration, theirs };
             return Err(DeclareError::Mismatch(Box::new(found)));
@@ -60,18 +60,18 @@ impl Engine {
     }
 
     /// Returns the view of a table. `None` if the table is withdrawn.
-    pub(crate) fn view_of(&self, table: &SharedTable) -> Option<TableView> {
+    pub(crate) fn view_of(&self, table: &RawTable) -> Option<TableView> {
         let node = self.driver.lock();
         let view = || node.table_view(table.id()).unwrap_or_else(|| self.view_of_logged(table));
         (!table.is_withdrawn()).then(view)
     }
 
     /// Returns the view of a strict table, which all nodes have by their log.
-    pub(crate) fn view_of_logged(&self, table: &SharedTable) -> TableView {
+    pub(crate) fn view_of_logged(&self, table: &RawTable) -> TableView {
         TableView {
             id: table.id(),
             name: table.name().to_owned(),
-            declaration: (*table.declaration()).clone(),
+            declaration: table.declaration(),
             writable: table.is_writable(),
             missing: Vec::new(),
             strangers: Vec::new(),
@@ -128,13 +128,13 @@ impl Engine {
                 }
                 Effect::Override { table, exclusive } => {
                     if let Some(table) = self.table(table) {
-                        table.write(|writer| writer.override_writes(&exclusive));
+                        table.with_writer(|writer| writer.override_writes(&exclusive));
                         unflushed.note_data();
                     }
                 }
                 Effect::Evict { table, bytes } => {
                     if let Some(table) = self.table(table) {
-                        table.write(|writer| writer.evict_for_sync(bytes));
+                        table.with_writer(|writer| writer.evict_for_sync(bytes));
                         unflushed.note_data();
                     }
                 }

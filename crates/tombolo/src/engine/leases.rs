@@ -3,7 +3,7 @@
 
 use crate::engine::Engine;
 use crate::sequencer::{Backend, Job, Round, Sequencer};
-use crate::shared::{Execution, SharedTable};
+use crate::table::{Execution, RawTable};
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -45,13 +45,13 @@ impl Backend for Engine {
         self.spawn_vital(task);
     }
 
-    fn term(&self, _: &SharedTable) -> Option<u64> {
+    fn term(&self, _: &RawTable) -> Option<u64> {
         Some(TERM)
     }
 
     fn execute_at_once(
         self: &Arc<Self>,
-        table: &Arc<SharedTable>,
+        table: &RawTable,
         job: &Job<Ticket>,
         execution: &Execution<'_>,
     ) -> bool {
@@ -62,7 +62,7 @@ impl Backend for Engine {
     }
 
     fn compute(self: &Arc<Self>, round: &mut Round<Engine>) -> Vec<(Ticket, Served)> {
-        let table = Arc::clone(round.table());
+        let table = round.table().clone();
         let mut served = Vec::new();
         round.execute(|job, execution| {
             served.push((job.ticket.clone(), table.serve(&job.ticket.request, execution)));
@@ -90,12 +90,12 @@ impl Backend for Engine {
         }
     }
 
-    fn reply(self: &Arc<Self>, table: &Arc<SharedTable>, job: &Job<Ticket>, reply: Reply) {
+    fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Ticket>, reply: Reply) {
         self.answer_served(table, job.ticket.asker, &job.ticket.request, Served::Reply(reply));
     }
 
     /// The leader steps down while a job hangs, and other nodes execute the jobs that waited.
-    fn note_hanging(self: &Arc<Self>, table: &SharedTable) {
+    fn note_hanging(self: &Arc<Self>, table: &RawTable) {
         let Ok(()) = self.command::<Infallible>(|node, now| {
             Ok(node.set_overdue(now, table.id(), self.procedures().hanging_on(table.id()) > 0))
         });

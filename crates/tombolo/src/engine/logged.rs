@@ -4,18 +4,14 @@
 use crate::clock::steady;
 use crate::engine::Engine;
 use crate::engine::parts::tables::registry::Host;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tombolo_core::{Node, Notice};
 
 impl Engine {
     /// Gives `tables` their names, and drops all other strict tables.
-    pub(crate) fn show_logged(
-        self: &Arc<Self>,
-        node: &mut Node<Host>,
-        tables: &[&Arc<SharedTable>],
-    ) {
+    pub(crate) fn show_logged(self: &Arc<Self>, node: &mut Node<Host>, tables: &[&RawTable]) {
         for table in node.tables().keep_logged(tables) {
             self.notice(node, Notice::Dropped { table });
         }
@@ -34,8 +30,8 @@ impl Engine {
         self.carry_out(node, effects);
     }
 
-    pub(crate) fn tell_altered(self: &Arc<Self>, node: &Node<Host>, table: &SharedTable) {
-        let declaration = (*table.declaration()).clone();
+    pub(crate) fn tell_altered(self: &Arc<Self>, node: &Node<Host>, table: &RawTable) {
+        let declaration = table.declaration();
         self.notice(node, Notice::Altered { table: table.id(), declaration });
     }
 }

@@ -24,8 +24,8 @@ use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::sequencer::Sequencer;
 use crate::sequencer::procedures::Procedures;
-use crate::shared::{Common, SharedTable};
 use crate::swim::detector::Detector;
+use crate::table::{Common, RawTable};
 use parts::admission::Admission;
 use parts::callbacks::Callbacks;
 use parts::discovery::DiscoveryState;
@@ -160,7 +160,7 @@ impl Engine {
         self.links.mesh()
     }
 
-    pub(crate) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
+    pub(crate) fn table(&self, id: TableId) -> Option<RawTable> {
         self.tables.get(id)
     }
 

@@ -4,7 +4,7 @@
 use super::Engine;
 use crate::clock::steady;
 use crate::model::receipt::Ack;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Asking, Reply, RequestId, TableId};
@@ -49,7 +49,7 @@ impl Engine {
     /// wait for acknowledgements. It does not limit the leader's work.
     pub(crate) async fn request(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         call: Arc<[u8]>,
         ack: Ack,
         timeout: Duration,

@@ -3,6 +3,7 @@
 //! On an idle node, waking the thread costs more than the work itself. So idle rounds are rare, and
 //! those of all tasks are aligned.
 
+use crate::patience::give_way;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -47,12 +48,4 @@ impl Turn {
             self.ends = Instant::now() + ended.elapsed().clamp(self.least, LONGEST_TURN);
         }
     }
-}
-
-/// Yields to the other tasks of this thread, and to other threads that wait for its processor.
-/// Without the second, a thread that wakes beside a long walk waits for the scheduler's tick, which
-/// may take 10 ms.
-pub(crate) async fn give_way() {
-    std::thread::yield_now();
-    tokio::task::yield_now().await;
 }

@@ -2,9 +2,8 @@
 
 use crate::engine::Engine;
 use crate::model::receipt::{Ack, AckTimeout, Receipt};
-use crate::shared::SharedTable;
-use crate::shared::acknowledged::acknowledged;
-use crate::shared::parts::unanswered::Carried;
+use crate::table::RawTable;
+use crate::table::parts::unanswered::Carried;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,7 +15,7 @@ impl Engine {
     /// Answers a request once enough nodes have acknowledged its write.
     pub(super) fn answer_served(
         self: &Arc<Self>,
-        table: &Arc<SharedTable>,
+        table: &RawTable,
         asker: Incarnation,
         request: &Request,
         served: Served,
@@ -42,7 +41,7 @@ impl Engine {
                 Ok(crowd) => {
                     self.mesh().batching().note(crowd);
                     if crowd == 1 {
-                        self.life.runtime().spawn(Arc::clone(self).answer_all(Arc::clone(table)));
+                        self.life.runtime().spawn(Arc::clone(self).answer_all(table.clone()));
                     }
                     return;
                 }
@@ -50,7 +49,7 @@ impl Engine {
             },
         };
         let engine = Arc::clone(self);
-        let table = Arc::clone(table);
+        let table = table.clone();
         self.life.runtime().spawn(async move {
             let (by, missing) = wait(&table, receipt, ack, until).await;
             engine.answer(&table, &[carried], &by, &missing);
@@ -58,7 +57,7 @@ impl Engine {
     }
 
     /// Answers the requests to a table as their writes are acknowledged. Ends when none is left.
-    async fn answer_all(self: Arc<Self>, table: Arc<SharedTable>) {
+    async fn answer_all(self: Arc<Self>, table: RawTable) {
         while let Some((receipt, until)) = table.acks().unanswered().first() {
             let (by, missing) = wait(&table, receipt, Ack::All, until).await;
             // After a timeout only the first request is due, and sequence number 0 matches no
@@ -78,7 +77,7 @@ impl Engine {
     /// Replies to executed requests. `by` are the peers that have their writes.
     fn answer(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         served: &[Carried],
         by: &[String],
         missing: &[String],
@@ -127,12 +126,13 @@ impl Engine {
 /// Waits for the acknowledgements of a write. Returns the peers that have it, and those that were
 /// waited for in vain.
 async fn wait(
-    table: &SharedTable,
+    table: &RawTable,
     receipt: Receipt,
     ack: Ack,
     until: Instant,
 ) -> (Arc<[String]>, Vec<String>) {
-    match acknowledged(table, receipt, ack, until.saturating_duration_since(Instant::now())).await {
+    let timeout = until.saturating_duration_since(Instant::now());
+    match table.acknowledged(receipt, ack, timeout).await {
         Ok(acked) => (acked.by, Vec::new()),
         Err(AckTimeout { by, missing, .. }) => (by.into(), missing),
     }

@@ -3,8 +3,8 @@
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::mesh::link::Link;
-use crate::shared::SharedTable;
 use crate::swim::detector::TICK;
+use crate::table::RawTable;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tombolo_core::{Event, Millis, TableId};
@@ -13,7 +13,7 @@ use tombolo_core::{Event, Millis, TableId};
 #[derive(Default)]
 pub(super) struct Watch {
     /// Tables whose writers may be waiting.
-    tables: BTreeMap<TableId, Arc<SharedTable>>,
+    tables: BTreeMap<TableId, RawTable>,
     /// Time of the previous look. The node has read its links since.
     looked: Option<Millis>,
 }
@@ -27,12 +27,7 @@ impl Watch {
     /// Probes the peers while writers wait, and reports the silent ones. `awaited` are the tables
     /// in which a writer has begun to wait since the previous look. `is_opening` is true if a new
     /// table waits for the peers.
-    pub(super) fn look(
-        &mut self,
-        engine: &Arc<Engine>,
-        awaited: Vec<Arc<SharedTable>>,
-        is_opening: bool,
-    ) {
+    pub(super) fn look(&mut self, engine: &Arc<Engine>, awaited: Vec<RawTable>, is_opening: bool) {
         self.tables.extend(awaited.into_iter().map(|table| (table.id(), table)));
         self.tables.retain(|id, table| {
             table.acks().acked() < table.acks().written() && engine.table(*id).is_some()

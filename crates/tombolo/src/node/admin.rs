@@ -57,7 +57,7 @@ impl<'n> Admin<'n> {
         loop {
             let table = self.latest(name).await?;
             // Read first: an alteration in between must be noticed.
-            let epochs = table.shared.epochs();
+            let epochs = table.epochs();
             let old = table.declaration();
             let mut new = change(old.clone());
             check_fields(&new).map_err(AdminError::Field)?;
@@ -66,15 +66,15 @@ impl<'n> Admin<'n> {
                 new.encoding = Encoding::Typed;
             }
             let has_collections =
-                table.takes_collections() && !table.shared.records().collections().is_empty();
+                table.takes_collections() && !table.records().collections().is_empty();
             if has_collections && !new.takes_collections() {
                 return Err(AdminError::Collections(name.to_owned()));
             }
-            if new.owner_down != old.owner_down && table.shared.with(|it| it.has_leases()) {
+            if new.owner_down != old.owner_down && table.with(|it| it.has_leases()) {
                 return Err(AdminError::Leases(name.to_owned()));
             }
             if !table.is_strict() {
-                let name = table.shared.declared_name();
+                let name = table.declared_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
             }
             old.check_alteration(name, &new)?;
@@ -82,7 +82,7 @@ impl<'n> Admin<'n> {
                 return Ok(());
             }
             let epochs = epochs.after(&old).ok_or_else(|| AdminError::TooOften(name.to_owned()))?;
-            if self.node.handle.strict.alter(&table.shared, new, epochs, self.node.ack.1).await? {
+            if self.node.handle.strict.alter(&table, new, epochs, self.node.ack.1).await? {
                 return Ok(());
             }
         }
@@ -117,7 +117,7 @@ impl<'n> Admin<'n> {
     /// Returns the name by which the node machine knows a table.
     fn declared_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
-        table.as_ref().map_or(name, |table| table.shared.declared_name()).to_owned()
+        table.as_ref().map_or(name, |table| table.declared_name()).to_owned()
     }
 
     /// Tells the node how many bytes the system grants to its process. Long calls that remove data
@@ -159,10 +159,10 @@ impl<'n> Admin<'n> {
     pub async fn drop_table(self, name: &str) -> Result<(), AdminError> {
         let table = self.latest(name).await?;
         if !table.is_strict() {
-            let name = table.shared.declared_name();
+            let name = table.declared_name();
             return self.node.engine().command(|node, _| node.drop_table(name));
         }
-        match self.node.handle.strict.drop_table(&table.shared, self.node.ack.1).await? {
+        match self.node.handle.strict.drop_table(&table, self.node.ack.1).await? {
             true => Ok(()),
             false => Err(AdminError::NoTable(name.to_owned())),
         }
@@ -189,10 +189,10 @@ impl<'n> Admin<'n> {
     ///
     /// As [`Admin::approve`], and [`AdminError::Siblings`].
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
-        if let Some(raw) = self.node.raw_table(table).filter(|it| it.shared.rules().has_function) {
-            let keys = raw.shared.peek(|machine| machine.keys_with_siblings());
+        if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
+            let keys = raw.peek(|machine| machine.keys_with_siblings());
             if let Some(key) =
-                keys.iter().find(|it| raw.shared.records().conflict(it, raw.shared.now()).is_some())
+                keys.iter().find(|it| raw.records().conflict(it, raw.now()).is_some())
             {
                 return Err(AdminError::Siblings(raw.key_text(key)));
             }

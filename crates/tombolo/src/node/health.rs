@@ -5,7 +5,6 @@ use crate::mesh::link::Link;
 use crate::model::receipt::Ack;
 use crate::node::Node;
 use crate::report::readiness;
-use crate::shared::acknowledged::{self};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -151,7 +150,7 @@ impl Node {
         for (table, seq) in tables.iter().zip(written) {
             let left = timeout.saturating_sub(called.elapsed());
             let receipt = table.receipt(seq);
-            let acked = acknowledged::acknowledged(table, receipt, Ack::All, left).await;
+            let acked = table.acknowledged(receipt, Ack::All, left).await;
             missing.extend(acked.err().into_iter().flat_map(|late| late.missing));
         }
         if missing.is_empty() && !engine.life().has_ended() {

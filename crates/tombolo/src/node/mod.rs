@@ -231,11 +231,11 @@ impl Node {
                     self.handle.strict.create(name, &declaration, None, self.ack.1).await?;
                 }
             }
-            let Some(shared) = self.engine().create(name, declaration.clone())? else {
+            let Some(table) = self.engine().create(name, declaration.clone())? else {
                 timer::sleep(LOOK).await;
                 continue;
             };
-            let table = RawTable::new(shared, Arc::clone(&self.handle));
+            let table = table.with_node(Arc::clone(&self.handle));
             if table.is_writable() {
                 return Ok(table);
             }
@@ -287,8 +287,8 @@ impl Node {
     /// Returns the table `name` as a table of bytes; `None` if the node does not have it.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn raw_table(&self, name: &str) -> Option<RawTable> {
-        let shared = self.engine().tables().named(name)?;
-        Some(RawTable::new(shared, Arc::clone(&self.handle)))
+        let table = self.engine().tables().named(name)?;
+        Some(table.with_node(Arc::clone(&self.handle)))
     }
 
     /// Returns all tables of the node, sorted by name.
@@ -296,8 +296,7 @@ impl Node {
     pub(crate) fn raw_tables(&self) -> Vec<RawTable> {
         let mut all = self.engine().tables().all_named();
         all.sort_by(|one, other| one.name().cmp(other.name()));
-        let table = |shared| RawTable::new(shared, Arc::clone(&self.handle));
-        all.into_iter().map(table).collect()
+        all.iter().map(|table| table.with_node(Arc::clone(&self.handle))).collect()
     }
 
     /// Returns the present status of this node, the cluster and the tables.

@@ -97,7 +97,7 @@ impl Admin<'_> {
         table: &RawTable,
         number: (u8, Option<Reservation>),
     ) -> Result<(), CreateError> {
-        Ok(self.node.handle.strict.give_number(&table.shared, number, self.node.ack.1).await?)
+        Ok(self.node.handle.strict.give_number(table, number, self.node.ack.1).await?)
     }
 
     async fn prepare(self) -> Result<(), CreateError> {

@@ -31,7 +31,7 @@ async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
     let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
-    let late = RawTable::new(Arc::clone(&table.shared), Arc::clone(&node.handle));
+    let late = table.without_node().with_node(Arc::clone(&node.handle));
     for key in 0..20u8 {
         assert_eq!(late.get(&[key]), None);
         assert_eq!(late.insert(&[key], b"v", None), Err(WriteError::Withdrawn));
@@ -52,8 +52,8 @@ async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, 
     let entry = EntryRef { dot, stamp: Stamp(1), mark, expires: None, value: Some(b"part") };
     let op = OpRef { key: b"theirs", entry, replaces: &[], after: &[], request: None };
     while !table.is_catching_up() {
-        table.shared.with(|machine| machine.take_in(dot.origin, &op));
-        node.engine().handle(Event::Gap { from: dot.origin, table: table.shared.id() });
+        table.with(|machine| machine.take_in(dot.origin, &op));
+        node.engine().handle(Event::Gap { from: dot.origin, table: table.id() });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     (source, node, table)

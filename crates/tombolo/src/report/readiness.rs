@@ -116,7 +116,7 @@ fn text(engine: &Engine, unready: &Unready) -> String {
 }
 
 fn view_of(engine: &Engine, id: TableId) -> Option<TableView> {
-    engine.view_of(&*engine.table(id)?)
+    engine.view_of(&engine.table(id)?)
 }
 
 /// Describes the lack of memory that keeps a table from its peers, if there is one.

@@ -6,8 +6,8 @@ use super::procedures::Procedures;
 use super::queue::{Queue, Waiting};
 use super::rounds::{Round, run_rounds};
 use crate::memory::Account;
-use crate::shared::oversight::Progress;
-use crate::shared::{Execution, SharedTable};
+use crate::table::oversight::Progress;
+use crate::table::{Execution, RawTable};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,13 +39,13 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
 
     /// Returns the term in which this node executes the jobs of a table, or `None` if it executes
     /// none. Jobs of other terms are dropped: their askers learn by themselves that a term is over.
-    fn term(&self, table: &SharedTable) -> Option<u64>;
+    fn term(&self, table: &RawTable) -> Option<u64>;
 
     /// Executes and answers a short job that no other waits before, on this thread. Returns false,
     /// and does nothing, if every job needs a round.
     fn execute_at_once(
         self: &Arc<Self>,
-        _table: &Arc<SharedTable>,
+        _table: &RawTable,
         _job: &Job<Self::Ticket>,
         _execution: &Execution<'_>,
     ) -> bool {
@@ -68,10 +68,10 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = ()> + Send;
 
     /// Answers a job with a reply that says nothing about the content of its table.
-    fn reply(self: &Arc<Self>, table: &Arc<SharedTable>, job: &Job<Self::Ticket>, reply: Reply);
+    fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Self::Ticket>, reply: Reply);
 
     /// Notes that a job of the table has begun to hang, or has come back.
-    fn note_hanging(self: &Arc<Self>, _table: &SharedTable) {}
+    fn note_hanging(self: &Arc<Self>, _table: &RawTable) {}
 }
 
 pub(super) type Queues<B> =
@@ -99,7 +99,7 @@ impl<B: Backend> Sequencer<B> {
     }
 
     /// Executes a job after the earlier ones of its table. Never waits for one of them.
-    pub(crate) fn submit(&self, backend: &Arc<B>, table: &Arc<SharedTable>, job: Job<B::Ticket>) {
+    pub(crate) fn submit(&self, backend: &Arc<B>, table: &RawTable, job: Job<B::Ticket>) {
         let call = job.decode();
         if let Some(number) = call.withdrawn() {
             let id = RequestId { number, ..job.id };
@@ -126,7 +126,7 @@ impl<B: Backend> Sequencer<B> {
     pub(crate) fn change_chores<R>(
         &self,
         backend: &Arc<B>,
-        table: &Arc<SharedTable>,
+        table: &RawTable,
         change: impl FnOnce(&mut B::Chores, bool) -> R,
     ) -> R {
         self.change(backend, table, |queue| {
@@ -139,7 +139,7 @@ impl<B: Backend> Sequencer<B> {
     fn change<R>(
         &self,
         backend: &Arc<B>,
-        table: &Arc<SharedTable>,
+        table: &RawTable,
         change: impl FnOnce(&mut Queue<B::Ticket, B::Chores>) -> R,
     ) -> R {
         let mut queues = self.queues.lock();
@@ -159,7 +159,7 @@ impl<B: Backend> Sequencer<B> {
     #[inline]
     pub(super) fn execute<R>(
         &self,
-        table: &SharedTable,
+        table: &RawTable,
         id: RequestId,
         call: &Call<'_>,
         progress: Option<&Arc<Progress>>,

@@ -2,8 +2,8 @@
 
 use crate::callback::tasks::Tasks;
 use crate::clock::{millis, steady};
-use crate::shared::SharedTable;
-use crate::shared::oversight::{Progress, overseen};
+use crate::table::RawTable;
+use crate::table::oversight::{Progress, overseen};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -54,7 +54,7 @@ impl Procedures {
     /// Lets the procedure of a call fill a transaction. Returns its answer.
     pub(crate) fn run(
         &self,
-        table: &SharedTable,
+        table: &RawTable,
         call: &Call<'_>,
         progress: Option<&Arc<Progress>>,
         transaction: &mut Transaction<'_>,
@@ -90,7 +90,7 @@ impl Procedures {
     }
 
     /// Notes a run that has been `idle` for too long. It hangs until the result is dropped.
-    pub(super) fn hang(&self, table: &SharedTable, idle: Duration) -> Arc<Hanging> {
+    pub(super) fn hang(&self, table: &RawTable, idle: Duration) -> Arc<Hanging> {
         let since = Millis(steady().0.saturating_sub(millis(idle)));
         let new = Arc::new(Hanging { id: table.id(), table: table.name().to_owned(), since });
         let mut hanging = self.hanging.lock();

@@ -2,9 +2,8 @@
 
 use super::job::Job;
 use crate::memory::Account;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use tokio::sync::oneshot;
 use tombolo_core::RequestId;
 
@@ -18,7 +17,7 @@ pub(super) struct Waiting<T> {
 /// The jobs of a table in the order in which they came, and the chores `C` of its back end. The
 /// askers limit their number.
 pub(super) struct Queue<T, C> {
-    table: Arc<SharedTable>,
+    table: RawTable,
     jobs: VecDeque<Waiting<T>>,
     chores: C,
     /// True during the round of a long job.
@@ -30,15 +29,15 @@ pub(super) struct Queue<T, C> {
 /// The round that a table is to have next.
 #[derive(Clone)]
 pub(super) struct Plan {
-    pub(super) table: Arc<SharedTable>,
+    pub(super) table: RawTable,
     pub(super) term: u64,
     pub(super) is_long: bool,
 }
 
 impl<T, C: Default + PartialEq> Queue<T, C> {
-    pub(super) fn new(table: &Arc<SharedTable>) -> Self {
+    pub(super) fn new(table: &RawTable) -> Self {
         Queue {
-            table: Arc::clone(table),
+            table: table.clone(),
             jobs: VecDeque::new(),
             chores: C::default(),
             is_held_up: false,
@@ -48,10 +47,10 @@ impl<T, C: Default + PartialEq> Queue<T, C> {
 
     /// Follows a table that has taken the place of another with its id. A round of the earlier one
     /// may still be running, and must not turn the queue back.
-    pub(super) fn follow(&mut self, table: &Arc<SharedTable>) {
-        if !Arc::ptr_eq(&self.table, table) && !table.is_withdrawn() {
+    pub(super) fn follow(&mut self, table: &RawTable) {
+        if !self.table.is_same_table(table) && !table.is_withdrawn() {
             assert_eq!(self.table.id(), table.id(), "a queue belongs to one id");
-            self.table = Arc::clone(table);
+            self.table = table.clone();
         }
     }
 
@@ -98,13 +97,13 @@ impl<T, C: Default + PartialEq> Queue<T, C> {
 
     /// Drops the work that does not belong to the present term, and plans a round for the rest.
     /// `None` if nothing is left.
-    pub(super) fn plan(&mut self, term: impl FnOnce(&SharedTable) -> Option<u64>) -> Option<Plan> {
+    pub(super) fn plan(&mut self, term: impl FnOnce(&RawTable) -> Option<u64>) -> Option<Plan> {
         let term = term(&self.table);
         self.jobs.retain(|it| Some(it.job.term) == term);
         self.end_round();
         let term = term.filter(|_| self.has_jobs() || self.chores != C::default())?;
         self.is_held_up = self.jobs.front().is_some_and(|it| it.is_long);
-        Some(Plan { table: Arc::clone(&self.table), term, is_long: self.is_held_up })
+        Some(Plan { table: self.table.clone(), term, is_long: self.is_held_up })
     }
 
     /// Notes that no job is being executed.

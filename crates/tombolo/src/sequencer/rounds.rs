@@ -4,8 +4,8 @@ use super::job::Job;
 use super::order::Backend;
 use super::queue::{Plan, Queue, Waiting};
 use crate::patience::aside;
-use crate::shared::oversight::Progress;
-use crate::shared::{Execution, SharedTable};
+use crate::table::oversight::Progress;
+use crate::table::{Execution, RawTable};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ struct Long<T> {
 }
 
 impl<B: Backend> Round<B> {
-    pub(crate) fn table(&self) -> &Arc<SharedTable> {
+    pub(crate) fn table(&self) -> &RawTable {
         &self.plan.table
     }
 
@@ -154,7 +154,7 @@ impl<B: Backend> Round<B> {
         backend.note_hanging(table);
         refuse(Refused::Overdue);
         let told = Arc::clone(backend);
-        let table = Arc::clone(table);
+        let table = table.clone();
         backend.spawn(async move {
             drop(thread.await);
             drop(hanging);

@@ -5,7 +5,7 @@ use super::{Keeper, TableSnapshot, dropped, names};
 use crate::clock::{moment, now, steady};
 use crate::engine::Engine;
 use crate::model::start_error::StartError;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -105,11 +105,7 @@ fn logged_name(checked: &Checked) -> Option<&str> {
     checked.declaration.is_strict().then(|| split_name(&checked.name).0)
 }
 
-fn load(
-    engine: &Arc<Engine>,
-    path: &Path,
-    checked: Checked,
-) -> Result<(Arc<SharedTable>, u64), Unusable> {
+fn load(engine: &Arc<Engine>, path: &Path, checked: Checked) -> Result<(RawTable, u64), Unusable> {
     let Checked { name, declaration, epochs, members, header } = checked;
     let id = {
         let mut node = engine.driver().lock();

@@ -17,7 +17,7 @@ pub(crate) use load::Found;
 
 use crate::clock::{moment, now, steady_moment};
 use crate::engine::Engine;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use file::{Header, Unfinished, path_of};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ fn writes_in(seen: &VersionVector) -> u64 {
 }
 
 /// Returns the number of writes to `table` since its newest snapshot, if a keeper has one.
-pub(crate) fn unsaved_writes(keeper: Option<&Keeper>, table: &SharedTable) -> u64 {
+pub(crate) fn unsaved_writes(keeper: Option<&Keeper>, table: &RawTable) -> u64 {
     let key = (table.declared_name().to_owned(), table.id());
     let saved = keeper.and_then(|keeper| Some(keeper.newest.lock().get(&key)?.writes));
     writes_in(&table.peek(|table| table.seen())).saturating_sub(saved.unwrap_or(0))
@@ -129,7 +129,7 @@ impl Keeper {
         shown
     }
 
-    fn note(&self, table: &SharedTable, shown: TableSnapshot, seen: &VersionVector) {
+    fn note(&self, table: &RawTable, shown: TableSnapshot, seen: &VersionVector) {
         let path = path_of(&self.dir, &table.full_name());
         let newest = Newest { path, shown, writes: writes_in(seen) };
         self.newest.lock().insert((table.declared_name().to_owned(), table.id()), newest);
@@ -151,7 +151,7 @@ impl Keeper {
                 }
                 // Otherwise a crash would undo an alteration, or bring back a forgotten member.
                 names = engine.tables().to_save() => {
-                    let is_named = move |table: &SharedTable| names.contains(table.name());
+                    let is_named = move |table: &RawTable| names.contains(table.name());
                     _ = self.save_if(&engine, CatchingUp::Skip, is_named).await;
                 }
                 () = engine.tables().dropped() => self.note_dropped(&engine).await,
@@ -181,7 +181,7 @@ impl Keeper {
         self: &Arc<Self>,
         engine: &Arc<Engine>,
         catching_up: CatchingUp,
-        meant: impl Fn(&SharedTable) -> bool + Send + 'static,
+        meant: impl Fn(&RawTable) -> bool + Send + 'static,
     ) -> io::Result<()> {
         let keeper = Arc::clone(self);
         let running = Arc::clone(engine);
@@ -195,7 +195,7 @@ impl Keeper {
         &self,
         engine: &Engine,
         catching_up: CatchingUp,
-        meant: impl Fn(&SharedTable) -> bool,
+        meant: impl Fn(&RawTable) -> bool,
     ) -> io::Result<()> {
         let _saving = task::block_on(self.saving.read());
         let mut failed = None;
@@ -203,8 +203,7 @@ impl Keeper {
         let _ = engine.upgrade().replace_missing_file();
         self.save_sites(engine);
         // Skip tables that are being filled: they may have fewer records than their last snapshot.
-        let is_due =
-            |table: &Arc<SharedTable>| meant(table) && (table.is_writable() || table.is_strict());
+        let is_due = |table: &RawTable| meant(table) && (table.is_writable() || table.is_strict());
         let began = steady_moment();
         let tables = engine.tables().all();
         let takes_all = tables
@@ -223,7 +222,7 @@ impl Keeper {
     fn save_one(
         &self,
         engine: &Engine,
-        table: &SharedTable,
+        table: &RawTable,
         catching_up: CatchingUp,
     ) -> Result<(), String> {
         let slot = Arc::clone(self.saved.lock().entry(table.id()).or_default());
@@ -258,7 +257,7 @@ impl Keeper {
 /// Writes a snapshot of a table if it changed. Only its beginning takes the table's lock.
 fn save_table(
     engine: &Engine,
-    table: &SharedTable,
+    table: &RawTable,
     dir: &Path,
     before: Option<&State>,
     catching_up: CatchingUp,
@@ -324,7 +323,7 @@ fn header(engine: &Engine) -> Header {
 }
 
 /// Returns the declaration of a table, as a message, and the members.
-fn declared(engine: &Engine, table: &SharedTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
+fn declared(engine: &Engine, table: &RawTable) -> Option<(Message, Vec<tombolo_core::Member>)> {
     let node = engine.driver().lock();
     // The file of a table that the log owns has the members, and says that the name is taken.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());

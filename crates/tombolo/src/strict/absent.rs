@@ -6,7 +6,7 @@ use crate::mesh::link::Link;
 use crate::model::error::WriteError;
 use crate::model::start_error::StartError;
 use crate::model::unchanged::Unchanged;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,14 +55,14 @@ impl StrictEnd for Strict {
 impl Strict {
     pub(crate) async fn request(
         &self,
-        _: &SharedTable,
+        _: &RawTable,
         _: Option<Arc<[u8]>>,
         _: Duration,
     ) -> Result<Reply, WriteError> {
         Err(WriteError::NoMajority(ABSENT.to_owned()))
     }
 
-    pub(crate) fn want_upkeep(&self, _: &SharedTable) {}
+    pub(crate) fn want_upkeep(&self, _: &RawTable) {}
 
     pub(crate) async fn refusal(&self) -> Option<String> {
         Some(ABSENT.to_owned())
@@ -110,7 +110,7 @@ impl Strict {
 
     pub(crate) async fn alter(
         &self,
-        _: &SharedTable,
+        _: &RawTable,
         _: Declaration,
         _: Epochs,
         _: Duration,
@@ -118,7 +118,7 @@ impl Strict {
         absent()
     }
 
-    pub(crate) async fn drop_table(&self, _: &SharedTable, _: Duration) -> Result<bool, Unchanged> {
+    pub(crate) async fn drop_table(&self, _: &RawTable, _: Duration) -> Result<bool, Unchanged> {
         absent()
     }
 

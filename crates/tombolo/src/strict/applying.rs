@@ -3,7 +3,7 @@
 use super::catalog::{Catalog, Change, Facts, Named, malformed};
 use super::state::{Command, Reign, Strict, answered, clocks, encode};
 use crate::engine::parts::tables::registry::Host;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ impl Strict {
         });
     }
 
-    fn apply_round(&self, table: &SharedTable, entry: &[u8]) -> io::Result<()> {
+    fn apply_round(&self, table: &RawTable, entry: &[u8]) -> io::Result<()> {
         assert!(table.is_strict(), "the log writes to no table that merges");
         let me = self.me();
         let mut own = Vec::new();
@@ -88,13 +88,13 @@ impl Strict {
         &self,
         facts: Facts,
         tables: &[&[u8]],
-    ) -> io::Result<Vec<Arc<SharedTable>>> {
+    ) -> io::Result<Vec<RawTable>> {
         let node = self.engine.driver().lock();
         let mut catalog = Catalog { facts, ..Catalog::default() };
         let mut opened = Vec::new();
         for frame in tables {
             let table = node.tables().open_logged(Named::parse(frame)?.as_new());
-            catalog.insert(Arc::clone(&table));
+            catalog.insert(table.clone());
             opened.push(table);
         }
         self.catalog.store(Some(Arc::new(catalog)));

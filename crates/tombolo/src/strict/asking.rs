@@ -4,7 +4,7 @@ use super::state::{Message, Strict, encode};
 use crate::mesh::link::Link;
 use crate::model::error::WriteError;
 use crate::sequencer::Job;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -25,7 +25,7 @@ struct Destination<'t> {
     link: Option<Arc<Link>>,
     reign: u64,
     /// `None` for the catalog.
-    table: Option<&'t SharedTable>,
+    table: Option<&'t RawTable>,
 }
 
 impl Strict {
@@ -34,7 +34,7 @@ impl Strict {
     /// has no leader, or does not keep up with it. It does not limit the leader's work.
     pub(crate) async fn request(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         call: Option<Arc<[u8]>>,
         patience: Duration,
     ) -> Result<Reply, WriteError> {
@@ -46,7 +46,7 @@ impl Strict {
     /// Does the same as [`Strict::request`]. Without a table, the call is a change of the catalog.
     pub(super) async fn ask_leader(
         self: &Arc<Self>,
-        table: Option<&SharedTable>,
+        table: Option<&RawTable>,
         call: Option<Arc<[u8]>>,
         patience: Duration,
     ) -> Result<Reply, WriteError> {
@@ -76,7 +76,7 @@ impl Strict {
             let (reply, index) = replied.flatten().unwrap_or((Reply::Uncertain, 0));
             match reply {
                 // All that the request may have written is gone with its table.
-                Reply::Uncertain if table.is_some_and(SharedTable::is_withdrawn) => {
+                Reply::Uncertain if table.is_some_and(RawTable::is_withdrawn) => {
                     return Err(WriteError::Withdrawn);
                 }
                 Reply::Uncertain if call.is_some() => {
@@ -107,10 +107,10 @@ impl Strict {
         }
     }
 
-    fn check(&self, table: Option<&SharedTable>) -> Result<(), WriteError> {
+    fn check(&self, table: Option<&RawTable>) -> Result<(), WriteError> {
         match self.engine.life().has_ended() {
             true => Err(WriteError::Stopped),
-            false if table.is_some_and(SharedTable::is_withdrawn) => Err(WriteError::Withdrawn),
+            false if table.is_some_and(RawTable::is_withdrawn) => Err(WriteError::Withdrawn),
             false => Ok(()),
         }
     }
@@ -139,7 +139,7 @@ impl Strict {
     /// for the reply, which must be polled at once.
     fn ask<'s>(
         self: &'s Arc<Self>,
-        table: Option<&'s SharedTable>,
+        table: Option<&'s RawTable>,
         call: Option<&Arc<[u8]>>,
     ) -> Option<impl Future<Output = Option<(Reply, u64)>> + use<'s>> {
         // The catalog is changed only by a node that shows it.
@@ -168,7 +168,7 @@ impl Strict {
 
     fn send(self: &Arc<Self>, to: &Destination<'_>, id: RequestId, call: Arc<[u8]>) {
         let Destination { link, reign, table } = to;
-        let table = table.map(SharedTable::id);
+        let table = table.map(RawTable::id);
         let Some(link) = link else {
             return match table {
                 Some(table) => self.take_in(table, Job { id, term: *reign, call, ticket: () }),
@@ -186,7 +186,7 @@ impl Strict {
     /// Waits for `event`, unless this node is without a leader for `patience`, or ends.
     async fn while_led<T>(
         &self,
-        table: Option<&SharedTable>,
+        table: Option<&RawTable>,
         patience: Duration,
         event: impl Future<Output = T>,
     ) -> Option<T> {

@@ -1,11 +1,10 @@
 //! The state of the log beside the records: the tables and their numbers. And its changes, as data.
 
-use crate::shared::SharedTable;
 use crate::snapshot::message;
+use crate::table::RawTable;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::sync::Arc;
 use tombolo_core::{Declaration, Epochs, Message, NewTable, TableId, split_name};
 
 /// Number of retired seats that are remembered.
@@ -15,7 +14,7 @@ const RETIRED: usize = 1_024;
 #[derive(Clone, Default)]
 pub(super) struct Catalog {
     /// The tables, by their ids.
-    pub(super) tables: BTreeMap<TableId, Arc<SharedTable>>,
+    pub(super) tables: BTreeMap<TableId, RawTable>,
     pub(super) facts: Facts,
 }
 
@@ -128,11 +127,11 @@ pub(super) fn malformed() -> io::Error {
 }
 
 impl Catalog {
-    pub(super) fn named(&self, name: &str) -> Option<&Arc<SharedTable>> {
+    pub(super) fn named(&self, name: &str) -> Option<&RawTable> {
         self.tables.values().find(|table| table.name() == name)
     }
 
-    pub(super) fn numbered(&self, number: u8) -> Option<&Arc<SharedTable>> {
+    pub(super) fn numbered(&self, number: u8) -> Option<&RawTable> {
         self.tables.get(&TableId(*self.facts.numbers.get(&number)?))
     }
 
@@ -140,7 +139,7 @@ impl Catalog {
     pub(super) fn change(
         &mut self,
         change: Change,
-        open: impl Fn(&Named) -> Arc<SharedTable>,
+        open: impl Fn(&Named) -> RawTable,
     ) -> io::Result<Outcome> {
         let done = match change {
             Change::Create { table, number, reservation } => {
@@ -153,9 +152,8 @@ impl Catalog {
             Change::Alter(table) => {
                 let named = Named::parse(&table)?;
                 let known = self.tables.get(&named.as_new().id);
-                let is_next = |it: &&Arc<SharedTable>| {
-                    it.epochs().past().len() + 1 == named.epochs.past().len()
-                };
+                let is_next =
+                    |it: &&RawTable| it.epochs().past().len() + 1 == named.epochs.past().len();
                 known.filter(is_next).map(|_| drop(open(&named))).ok_or(Void::Outdated)
             }
             Change::Drop(id) => {
@@ -212,7 +210,7 @@ impl Catalog {
         &mut self,
         named: &Named,
         number: Option<u8>,
-        open: impl Fn(&Named) -> Arc<SharedTable>,
+        open: impl Fn(&Named) -> RawTable,
     ) -> Result<(), Void> {
         let NewTable { id, name, declaration, .. } = named.as_new();
         if let Some(owner) = number.and_then(|it| self.numbered(it)).filter(|it| it.name() != name)
@@ -220,7 +218,7 @@ impl Catalog {
             return Err(Void::Taken(owner.name().to_owned()));
         }
         let id = match self.named(name) {
-            Some(it) if *it.declaration() == *declaration || it.epochs().knew(declaration) => {
+            Some(it) if it.declaration() == *declaration || it.epochs().knew(declaration) => {
                 it.id()
             }
             Some(other) => return Err(Void::Mismatch(frame(&other.declare()))),
@@ -236,7 +234,7 @@ impl Catalog {
         Ok(())
     }
 
-    pub(super) fn insert(&mut self, table: Arc<SharedTable>) {
+    pub(super) fn insert(&mut self, table: RawTable) {
         table.set_clock_offset(self.facts.offset);
         self.tables.insert(table.id(), table);
     }

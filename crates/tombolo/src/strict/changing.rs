@@ -4,7 +4,7 @@ use super::catalog::{Change, Named, Outcome, Void};
 use super::state::{Message, Strict, answered, encode};
 use crate::mesh::link::Link;
 use crate::model::unchanged::Unchanged;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -190,7 +190,7 @@ impl Strict {
             Unchanged::Declared(DeclareError::Mismatch(Box::new(found)))
         };
         if let Some(other) = self.engine.tables().named(name).filter(|table| !table.is_strict()) {
-            return Err(mismatch((*other.declaration()).clone()));
+            return Err(mismatch(other.declaration()));
         }
         let (number, mut reserved) = number.map_or((None, None), |(it, held)| (Some(it), held));
         // A count could repeat after a recovery.
@@ -216,7 +216,7 @@ impl Strict {
     /// Gives a table a number, unless it is dropped.
     pub(crate) async fn give_number(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         (number, mut reserved): (u8, Option<Reservation>),
         patience: Duration,
     ) -> Result<(), Unchanged> {
@@ -233,7 +233,7 @@ impl Strict {
     /// Gives a table its next epoch. Returns false if another change has come first.
     pub(crate) async fn alter(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         declaration: Declaration,
         epochs: Epochs,
         patience: Duration,
@@ -245,7 +245,7 @@ impl Strict {
     /// Drops a table. Returns false if it was dropped before.
     pub(crate) async fn drop_table(
         self: &Arc<Self>,
-        table: &SharedTable,
+        table: &RawTable,
         patience: Duration,
     ) -> Result<bool, Unchanged> {
         Ok(self.change_for_all(Change::Drop(table.id().0), patience).await?.is_ok())

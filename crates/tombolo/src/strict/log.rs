@@ -4,7 +4,7 @@
 use super::catalog::Change;
 use super::state::{Command, Message, Refusal, Reign, Strict, answered, encode};
 use crate::sequencer::{Backend, Job, Round, Sequencer};
-use crate::shared::{Execution, SharedTable};
+use crate::table::{Execution, RawTable};
 use std::mem::take;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl Strict {
     /// Asks for an entry in each table in which a key is due: only entries move a table's time.
     fn let_keys_expire(self: &Arc<Self>) {
         let time = self.next_time();
-        let is_due = |table: &&Arc<SharedTable>| table.has_expired_unlogged(time);
+        let is_due = |table: &&RawTable| table.has_expired_unlogged(time);
         self.tables().iter().filter(is_due).for_each(|table| self.want_upkeep(table));
     }
 
@@ -104,7 +104,7 @@ impl Strict {
     }
 
     /// Adds a step of upkeep to the next round of a table, if this node leads.
-    pub(crate) fn want_upkeep(self: &Arc<Self>, table: &Arc<SharedTable>) {
+    pub(crate) fn want_upkeep(self: &Arc<Self>, table: &RawTable) {
         if self.term(table).is_some() {
             self.sequencer.change_chores(self, table, |chores, _| chores.wants_upkeep = true);
         }
@@ -189,7 +189,7 @@ impl Backend for Strict {
         self.engine.spawn_vital(task);
     }
 
-    fn term(&self, table: &SharedTable) -> Option<u64> {
+    fn term(&self, table: &RawTable) -> Option<u64> {
         Some(*self.claimed.borrow()).filter(|reign| *reign != 0 && !table.is_withdrawn())
     }
 
@@ -218,7 +218,7 @@ impl Backend for Strict {
     }
 
     fn compute(self: &Arc<Self>, round: &mut Round<Strict>) -> Computed {
-        let table = &Arc::clone(round.table());
+        let table = &round.table().clone();
         let reign = round.term();
         assert_ne!(reign, 0, "only a node that has claimed a reign computes a round");
         let time = self.next_time().max(table.now());
@@ -234,7 +234,7 @@ impl Backend for Strict {
             true => Default::default(),
             false => self.sequencer.change_chores(self, table, take),
         };
-        if wants_upkeep && table.write(|writer| writer.clean_in(&mut entry)) {
+        if wants_upkeep && table.with_writer(|writer| writer.clean_in(&mut entry)) {
             self.want_upkeep(table);
         }
         // A job that has come since would get a time that lags.
@@ -264,14 +264,14 @@ impl Backend for Strict {
         }
     }
 
-    fn reply(self: &Arc<Self>, _: &Arc<SharedTable>, job: &Job<()>, reply: Reply) {
+    fn reply(self: &Arc<Self>, _: &RawTable, job: &Job<()>, reply: Reply) {
         self.send_reply(job.id, reply, 0);
     }
 }
 
 /// Executes a request in an entry. Returns its reply, unless it has written or is not wanted.
 fn execute(
-    table: &SharedTable,
+    table: &RawTable,
     entry: &mut tombolo_data::NewEntry<'_>,
     id: RequestId,
     Execution { call, run, is_wanted }: &Execution<'_>,
@@ -279,7 +279,7 @@ fn execute(
     if !is_wanted() {
         return None;
     }
-    if call.watches() && table.write(|writer| writer.has_missed(call)) {
+    if call.watches() && table.with_writer(|writer| writer.has_missed(call)) {
         return Some(Reply::Refused(Refused::Changed));
     }
     Some(entry.execute(id, call, run)?.map_or_else(Reply::Refused, |answer| answered(&answer)))

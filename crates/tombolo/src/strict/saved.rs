@@ -7,10 +7,9 @@
 
 use super::catalog::{Facts, frame, malformed, parse};
 use super::state::{Reign, Strict, encode};
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
-use std::sync::Arc;
 use tombolo_core::{Message, Reply, SyncBody, TableId};
 use tombolo_data::Position;
 use tombolo_raft::Capture;
@@ -34,10 +33,11 @@ fn read_block(from: &mut dyn Read) -> io::Result<Vec<u8>> {
 
 impl Strict {
     pub(super) fn capture(&self) -> Capture {
-        let begin = |table: Arc<SharedTable>| {
+        let begin = |table: RawTable| {
             // The replaced records are at most the table as it is now.
-            let (position, recording) = table
-                .write(|writer| (writer.position(), Recording::begin(writer.table, usize::MAX)));
+            let (position, recording) = table.with_writer(|writer| {
+                (writer.position(), Recording::begin(writer.table, usize::MAX))
+            });
             (frame(&table.declare()), position, recording)
         };
         let tables: Vec<_> = self.tables().into_iter().map(begin).collect();
@@ -92,7 +92,7 @@ impl Strict {
     }
 
     /// Reads the first block of a snapshot. Returns its reign, and the tables whose records follow.
-    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, Vec<Arc<SharedTable>>)> {
+    fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, Vec<RawTable>)> {
         let block = read_block(from)?;
         let (reign, catalog): (Reign, Option<SavedCatalog<'_>>) =
             postcard::from_bytes(&block).or(Err(malformed()))?;
@@ -105,7 +105,7 @@ impl Strict {
 }
 
 /// Reads the position and the records of a table, and gives them to the table.
-fn install_table(table: &SharedTable, from: &mut dyn Read) -> io::Result<()> {
+fn install_table(table: &RawTable, from: &mut dyn Read) -> io::Result<()> {
     let position = postcard::from_bytes(&read_block(from)?).or(Err(malformed()))?;
     let mut installed = table.begin_install();
     loop {

@@ -5,7 +5,7 @@ use super::timeline::{Clocks, Timeline, Told};
 use crate::clock::{now, steady, wall};
 use crate::engine::Engine;
 use crate::sequencer::Sequencer;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -209,17 +209,13 @@ impl Strict {
     }
 
     /// Returns the table that other nodes know by this id.
-    pub(super) fn table(&self, id: TableId) -> Option<Arc<SharedTable>> {
-        self.catalog.load().as_ref()?.tables.get(&id).map(Arc::clone)
+    pub(super) fn table(&self, id: TableId) -> Option<RawTable> {
+        self.catalog.load().as_ref()?.tables.get(&id).cloned()
     }
 
     /// Returns the tables whose records the log has.
-    pub(super) fn tables(&self) -> Vec<Arc<SharedTable>> {
-        self.catalog
-            .load()
-            .iter()
-            .flat_map(|catalog| catalog.tables.values().map(Arc::clone))
-            .collect()
+    pub(super) fn tables(&self) -> Vec<RawTable> {
+        self.catalog.load().iter().flat_map(|catalog| catalog.tables.values().cloned()).collect()
     }
 
     /// Waits until this node learns that it was removed.

@@ -3,7 +3,8 @@
 use crate::clock::now;
 use crate::model::error::WriteError;
 use crate::model::receipt::Receipt;
-use crate::table::{RawRecord, RawTable};
+use crate::model::record::RawRecord;
+use crate::table::RawTable;
 use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 use std::time::SystemTime;
@@ -44,7 +45,7 @@ impl RawTable {
         self.must_be_bag()?;
         let placed: Vec<_> = objects.map(|(key, object)| self.place(key, object)).collect();
         let records: Vec<_> = placed.iter().map(|(key, value)| (&key[..], *value)).collect();
-        self.write_records(&records, expires)
+        self.put_records(&records, expires)
     }
 
     /// Deletes one object of a bag. Returns `None`, and sends nothing, if the object is not there.
@@ -62,12 +63,7 @@ impl RawTable {
         if composites.is_empty() {
             return Ok(None);
         }
-        let seq = self.shared.put(
-            self.guard(),
-            composites.iter().map(|composite| (&composite[..], None)),
-            None,
-        )?;
-        Ok(seq.map(|seq| self.shared.receipt(seq)))
+        self.put_strings(composites.iter().map(|composite| (&composite[..], None)), None)
     }
 
     /// Calls `see` with every object of a key of a bag, in the order of their bytes or of their
@@ -108,7 +104,7 @@ impl RawTable {
     /// True if the policy names a second key. Objects are then identified by that field, not by all
     /// their bytes.
     pub(crate) fn has_second_key(&self) -> bool {
-        self.shared.judge().objects.0.is_some()
+        self.judge().objects.0.is_some()
     }
 
     /// Returns the objects of a key of a bag.
@@ -122,7 +118,7 @@ impl RawTable {
     pub fn contains_object(&self, key: &[u8], object: &[u8]) -> bool {
         let (composite, value) = self.place(key, object);
         self.kind() == Kind::Bag
-            && self.shared.records().read(&composite, now, |entry| {
+            && self.records().read(&composite, now, |entry| {
                 entry.is_some_and(|entry| entry.value == Some(value))
             })
     }
@@ -143,7 +139,7 @@ impl RawTable {
 
     /// Returns the composite key under which an object is kept, and the value that is stored there.
     pub(crate) fn place<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
-        self.shared.judge().objects.place(key, object)
+        self.judge().objects.place(key, object)
     }
 
     /// Returns the composite keys of all objects of a key, in order.

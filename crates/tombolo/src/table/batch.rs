@@ -111,10 +111,8 @@ impl RawBatch {
         if steps.is_empty() {
             return Ok(None);
         }
-        if table.shared.rules().needs_leader(Order::Table) {
-            return Err(WriteError::Ordered);
-        }
-        Ok(table.transact_in(Order::Table, |transaction| self.fill(transaction))?.0)
+        table.route(Order::Table).require_local()?;
+        Ok(table.try_submit(Order::Table, |transaction| self.fill(transaction))?.0)
     }
 
     /// Returns the writes of the batch as operations, for a table that is no bag.

@@ -5,6 +5,7 @@ use crate::clock::moment;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
+use crate::table::write::WriteRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tombolo_core::{Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, Outcome};
@@ -118,7 +119,7 @@ impl Writers<'_> {
             .and_then(|value| StreamEntry::of(subject, value))
             .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
         let value = fields.as_deref().or(value);
-        let offset = self.table.shared.clock_offset();
+        let offset = self.table.clock_offset();
         KeyEvent {
             dot: self.dot(entry),
             written: offset.shown(entry.as_ref().original().stamp.millis()),
@@ -136,7 +137,7 @@ impl RawTable {
     pub fn conflicts(&self) -> Vec<Conflict> {
         // Get the names before locking a table: the lock order puts the node's lock first.
         let writers = self.writers();
-        let mut all: Vec<Conflict> = self.shared.with(|machine| {
+        let mut all: Vec<Conflict> = self.with(|machine| {
             let lost = machine.ledger().iter().filter(|conflict| has_lost(conflict));
             lost.map(|conflict| self.shown(conflict, &writers)).collect()
         });
@@ -150,12 +151,12 @@ impl RawTable {
         let writers = self.writers();
         let mut all: Vec<Undecided> = Vec::new();
         let mut bytes = 0;
-        self.shared.with(|machine| {
+        self.with(|machine| {
             for open in machine.undecided(&[], most) {
                 if bytes >= UNDECIDED_BYTES {
                     return;
                 }
-                let siblings = machine.visible(&open.key, self.shared.now());
+                let siblings = machine.visible(&open.key, self.now());
                 bytes += siblings.iter().flat_map(|it| &it.value).map(|it| it.len()).sum::<usize>();
                 all.push(Undecided {
                     table: self.name().to_owned(),
@@ -174,13 +175,13 @@ impl RawTable {
     /// concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyEvent> {
         let writers = self.writers();
-        let entries = self.shared.with(|machine| machine.visible(key, self.shared.now()));
+        let entries = self.with(|machine| machine.visible(key, self.now()));
         entries.iter().map(|entry| writers.event(key, entry)).collect()
     }
 
     /// Returns size and counters of the conflict ledger.
     pub fn ledger(&self) -> LedgerStatus {
-        self.shared.with(|machine| ledger_status(machine))
+        self.with(|machine| ledger_status(machine))
     }
 
     /// Resolves a key with an ordinary write. The write replaces all values of the key that this
@@ -208,7 +209,7 @@ impl RawTable {
         let writers = self.writers();
         let check = || {
             let Some(seen) = seen else { return Ok(()) };
-            let held = self.shared.records().siblings(key, self.shared.now());
+            let held = self.records().siblings(key, self.now());
             let held: BTreeSet<_> = held.iter().map(|it| writers.name(it.entry().dot)).collect();
             let is_same = held == seen.iter().map(|dot| (*dot).to_owned()).collect();
             if is_same { Ok(()) } else { Err(ResolveError::OtherSiblings(self.key_text(key))) }
@@ -220,9 +221,9 @@ impl RawTable {
                 stored::depend_on(at, key);
                 check()
             };
-            self.propose(ack, timeout, read).await?;
+            self.submit(WriteRequest::optimistic(read), ack, timeout).await?;
         }
-        let siblings = self.shared.peek(|machine| machine.visible(key, self.shared.now()));
+        let siblings = self.peek(|machine| machine.visible(key, self.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
                 // In a bag the key of a record identifies its object, so another value would not
@@ -261,22 +262,18 @@ impl RawTable {
         let expires = || match original {
             Some(entry) => entry.expires,
             None => {
-                let replaced = self.shared.records().siblings(record, self.shared.now());
+                let replaced = self.records().siblings(record, self.now());
                 common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
             }
         };
         // The copy keeps its owner (rule 10). Otherwise it would be hidden when this node is down.
-        let owner =
-            original.and_then(|entry| self.shared.peek(|machine| machine.owner_of_copy(entry)));
+        let owner = original.and_then(|entry| self.peek(|machine| machine.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {
             stored::rewrite(transaction, record, value, expires, owner)
                 .map_err(WriteError::from)?;
             check()
         };
-        Ok(match order {
-            Order::Table => self.write_with(ack, timeout, write).await?.0,
-            Order::Leader => self.propose(ack, timeout, write).await?.0,
-        })
+        Ok(self.submit(WriteRequest::closure(order, write), ack, timeout).await?.acknowledged()?.0)
     }
 
     /// Undoes the decision of a merge with an ordinary write. It writes the newest value that the
@@ -292,8 +289,7 @@ impl RawTable {
     pub async fn undo(&self, id: &str, ack: Ack, timeout: Duration) -> Result<Acked, ResolveError> {
         let missing = || ResolveError::NoEntry { table: self.name().to_owned(), id: id.to_owned() };
         let number = u64::from_str_radix(id, 16).map_err(|_| missing())?;
-        let conflict =
-            self.shared.with(|machine| machine.ledger().find(number ^ self.shared.id().0).cloned());
+        let conflict = self.with(|machine| machine.ledger().find(number ^ self.id().0).cloned());
         let conflict = conflict.ok_or_else(missing)?;
         if conflict.outcome == Outcome::Undecided {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
@@ -301,7 +297,7 @@ impl RawTable {
         let key = &conflict.key;
         // Only the values that the merge itself left may be replaced.
         let is_unchanged = || {
-            let held = self.shared.records().siblings(key, self.shared.now());
+            let held = self.records().siblings(key, self.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = held.iter().map(|held| held.entry().dot).eq(kept);
             if is_same { Ok(()) } else { Err(ResolveError::Changed(self.key_text(key))) }
@@ -323,9 +319,9 @@ impl RawTable {
         Conflict {
             // Ids derive from dots, and every table counts its dots from 1. The table's id
             // makes them unique on the node.
-            id: format!("{:016x}", conflict.id ^ self.shared.id().0),
+            id: format!("{:016x}", conflict.id ^ self.id().0),
             at: moment(conflict.at),
-            table: self.shared.name().to_owned(),
+            table: self.name().to_owned(),
             key: conflict.key.to_vec(),
             key_text: self.key_text(&conflict.key),
             policy: conflict.policy.to_string(),

@@ -38,13 +38,13 @@ impl RawTable {
         };
         let mut members: Vec<Standing> = others.iter().map(start).collect();
         if self.is_strict() {
-            let group = self.handle.strict.status().unwrap_or_default();
+            let group = self.node().strict.status().unwrap_or_default();
             // Before its group is founded, the table is empty on all nodes.
             for standing in members.iter_mut().filter(|_| group.founded) {
                 stand_in_log(&group, &self.engine().me().name, standing);
             }
         } else {
-            self.shared.with(|table| {
+            self.with(|table| {
                 let seen = table.seen();
                 for ((peer, _), standing) in others.iter().zip(&mut members) {
                     stand(table, &seen, *peer, standing);
@@ -92,7 +92,7 @@ impl RawTable {
 
     /// Returns the number of writes taken in from each process, and the fingerprint of the table.
     fn state(&self) -> (Vec<(u64, u64)>, u64) {
-        self.shared.with(|table| {
+        self.with(|table| {
             let seen = table.seen().iter().map(|(origin, seq)| (origin.0, seq)).collect();
             (seen, table.fingerprint())
         })
@@ -101,10 +101,10 @@ impl RawTable {
     /// Calls `see` with the key and fingerprint of every live value that does not expire before
     /// `lasting`. Hidden values are included.
     fn walk(&self, lasting: SystemTime, mut see: impl FnMut(&[u8], u64)) {
-        let lasting = self.shared.clock_offset().stored(lasting);
+        let lasting = self.clock_offset().stored(lasting);
         let mut next = Some(Cursor::START);
         while let Some(from) = next {
-            next = self.shared.peek(|table| {
+            next = self.peek(|table| {
                 table.store().walk(&from, &mut |key, entry| {
                     let lasts = entry.expires.is_none_or(|at| at >= lasting);
                     if let Some(print) = fingerprint_of(key, &entry).filter(|_| lasts) {

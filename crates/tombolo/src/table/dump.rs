@@ -1,7 +1,7 @@
 //! Another node's copy of a table, read over the link part by part.
 
-use crate::engine::schedule::give_way;
 use crate::mesh::link::Link;
+use crate::patience::give_way;
 use crate::table::{RawTable, Value};
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -98,10 +98,10 @@ impl RawTable {
             let mut next = Some(Cursor::START);
             while let Some(from) = next {
                 let mut left = COPIED;
-                next = self.shared.records().resume(&from, self.shared.now(), |stored, entry| {
-                    self.shared.fold(stored, entry, |key, entry| {
+                next = self.records().resume(&from, self.now(), |stored, entry| {
+                    self.fold(stored, entry, |key, entry| {
                         let bytes = entry.value.unwrap_or_default().into();
-                        let expires = entry.expires.map(|at| self.shared.clock_offset().shown(at));
+                        let expires = entry.expires.map(|at| self.clock_offset().shown(at));
                         records.push((key.to_vec(), Value::new(bytes, expires)));
                     });
                     left = left.saturating_sub(1);
@@ -116,7 +116,7 @@ impl RawTable {
                 node: node.to_owned(),
                 linked: engine.mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
             })?;
-            self.dump_from(&link, self.shared.id(), timeout, &mut records).await?;
+            self.dump_from(&link, self.id(), timeout, &mut records).await?;
         }
         Ok(match self.kind() {
             Kind::Bag => records.into_iter().filter_map(|kept| self.object_of(kept)).collect(),
@@ -139,7 +139,7 @@ impl RawTable {
                 table: self.name().to_owned(),
             })?;
             records.extend(page.records.into_iter().map(|DumpRecord { key, value, expires }| {
-                let expires = expires.map(|at| self.shared.clock_offset().shown(at));
+                let expires = expires.map(|at| self.clock_offset().shown(at));
                 (key.into_vec(), Value::new(value.into(), expires))
             }));
             // The last page has the cursor 0. A cursor that does not advance would repeat pages for

@@ -25,7 +25,7 @@ impl RawTable {
         engine.membership().watch_freshness(
             engine.driver(),
             engine.links(),
-            std::slice::from_ref(&self.shared),
+            std::slice::from_ref(self),
         )
     }
 

@@ -35,12 +35,12 @@ pub struct TableInfo {
 impl RawTable {
     /// Returns true if the declaration has changed since the table was created.
     pub fn was_altered(&self) -> bool {
-        self.shared.epochs().current() > 0
+        self.epochs().current() > 0
     }
 
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
-        let view = self.engine().view_of(&self.shared);
+        let view = self.engine().view_of(self);
         let leader = self.engine().driver().lock().leader_name().to_owned();
         let (carried, missing) =
             view.map(|view| (view.carried_by, view.missing)).unwrap_or_default();
@@ -53,7 +53,7 @@ impl RawTable {
             policy: declaration.policy.clone(),
             declaration,
             records: self.len(),
-            bytes: self.shared.records().bytes(),
+            bytes: self.records().bytes(),
             other_nodes: self.engine().mesh().names(&carried),
             joined: self.engine().mesh().names(&joined),
             leader,

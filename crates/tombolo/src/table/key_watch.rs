@@ -2,7 +2,6 @@
 
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::shared::SharedTable;
 use crate::table::RawTable;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -20,7 +19,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// Its methods and its drop take the table's lock for a moment. So do not use it inside a
 /// transaction of the same table.
 pub struct KeyWatch {
-    table: Arc<SharedTable>,
+    table: RawTable,
     watched: Watched,
     /// The client's place in the lines of the keys, once it has waited.
     place: Option<Arc<Notify>>,
@@ -41,11 +40,10 @@ impl RawTable {
     pub fn watch_keys<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> KeyWatch {
         // Collected first, so that the iterator of the caller does not run under the lock.
         let keys = keys.into_iter().collect::<Vec<_>>().into_iter();
-        let records = self.shared.records();
-        let watched =
-            self.shared.watching(|table, _| Watched::new(table, records, keys, self.shared.now()));
+        let records = self.records();
+        let watched = self.watching(|table, _| Watched::new(table, records, keys, self.now()));
         KeyWatch {
-            table: Arc::clone(&self.shared),
+            table: self.without_node(),
             watched,
             place: None,
             line: line_of(&[]),

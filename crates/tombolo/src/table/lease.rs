@@ -5,10 +5,11 @@ use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::table::RawTable;
 use crate::table::term::Term;
+use crate::table::write::WriteRequest;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
-use tombolo_data::{Transaction, TransactionError};
+use tombolo_data::{Order, Transaction, TransactionError};
 
 /// The user to whom the leases of programs belong.
 pub(crate) const USER: u64 = 0;
@@ -67,7 +68,8 @@ impl Holder {
             Err(TransactionError::NoLease | TransactionError::NoLeases) => Ok(false),
             written => written.map_err(WriteError::from),
         };
-        Ok(table.write_with(ack, timeout, run).await?.1)
+        let request = WriteRequest::closure(Order::Table, run);
+        Ok(table.submit(request, ack, timeout).await?.acknowledged()?.1)
     }
 
     async fn revoke(self) -> Result<bool, WriteError> {
@@ -86,7 +88,8 @@ impl Lease {
         let length = Term::allowed(length);
         let asked = Instant::now();
         let grant = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.grant_lease(USER, length)?);
-        let (_, id) = table.write_with(ack, timeout, grant).await?;
+        let request = WriteRequest::closure(Order::Table, grant);
+        let (_, id) = table.submit(request, ack, timeout).await?.acknowledged()?;
         let holder = Holder { table, ack, timeout, id };
         // A slow node must not delay a renewal.
         let renewer = Holder { ack: Ack::Local, ..holder.clone() };

@@ -1,99 +1,124 @@
-//! Tables of bytes.
+//! A table of bytes: the one type through which the application, the Redis port and the node's own
+//! tasks all use a table.
+//!
+//! A [`RawTable`] is a cheap handle, and all its clones share one `TableState`. That state wraps
+//! the pure replication logic of `tombolo-core` in a lock, and keeps the records beside the lock,
+//! so that readers do not need it. This file has the type, its life cycle and the access to its
+//! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
+//!
+//! # Who keeps whom alive
+//!
+//! A node runs until the application drops its last `Node` and its last table, so a table must own
+//! the node's engine. But the engine also owns all tables. If both references were in the shared
+//! state, they would form a cycle, and the node would never stop. The reference to the node
+//! therefore belongs to each handle, and not to the state:
+//!
+//! | handle | made by | keeps the node running | used by |
+//! |---|---|---|---|
+//! | with the node's [`Handle`] | [`RawTable::with_node`] | yes | the application |
+//! | with a lent `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
+//! | without a node | [`RawTable::without_node`] | no | the engine, watches |
+//!
+//! The lent `Handle` of a clean-up hook also carries a [`Guard`], which restricts its writes.
+//!
+//! Invariant: the engine stores only handles without a node, and the application gets only handles
+//! with one. A handle without a node can read, and can commit on this node. It must not be used for
+//! methods that need the engine, such as [`RawTable::submit`]; they panic.
 
-pub(crate) mod atomic;
+mod acknowledged;
 mod bag;
 pub(crate) mod batch;
+pub(crate) mod capture;
 pub(crate) mod conflict;
 pub(crate) mod convergence;
 pub(crate) mod dump;
+pub(crate) mod eviction;
 pub(crate) mod freshness;
+pub(crate) mod hub;
 pub(crate) mod info;
 pub(crate) mod key_watch;
 pub(crate) mod lease;
+pub(crate) mod lists;
+#[cfg(feature = "strict")]
+mod logged;
 pub(crate) mod ordered;
-pub(crate) mod orphans;
+pub(crate) mod oversight;
+pub(crate) mod parts;
 pub(crate) mod pause;
+mod peers;
+mod read;
+pub(crate) mod span;
 pub(crate) mod taking;
 pub(crate) mod term;
 mod text;
-pub(crate) mod transact;
+pub(crate) mod write;
+
+pub(crate) use parts::access::Route;
+pub use read::Value;
+pub(crate) use write::Execution;
 
 use crate::callback::guard::Guard;
-use crate::clock::{millis_at, moment};
+use crate::callback::policy::Judge;
+use crate::callback::resolve::Functions;
+use crate::clock::{ClockOffset, moment, now, steady};
 use crate::codec::Codec;
+use crate::codec::shape::Shape;
 use crate::engine::Engine;
 use crate::handle::Handle;
+use crate::memory::Memory;
+use crate::mesh::Mesh;
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
-use crate::model::record::{RawRecord, record};
-use crate::shared::SharedTable;
-use crate::shared::acknowledged::{self};
-
-use std::fmt;
-use std::iter::once;
-use std::ops::{ControlFlow, Deref};
-use std::sync::Arc;
+use crate::model::receipt::Receipt;
+use crate::patience::Congestion;
+use eviction::Caches;
+use hub::Hub;
+use lists::Lists;
+use parts::access::Access;
+use parts::acks::Acks;
+use parts::declared::{Declared, rules};
+use parts::identity::Identity;
+use parts::judging::Judging;
+use parts::lines::Lines;
+use parts::lock::BellLock;
+use parts::machine::Machine;
+use parts::time::Time;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
-use tombolo_core::{Declaration, Encoding, EntryRef, Kind};
-use tombolo_data::{Aspect, Order, Subject};
-use tombolo_store::Kept;
-use tombolo_store::Parts;
-use tombolo_wire::MAX_RECORD;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{
+    Declaration, Epochs, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Sweep, Table,
+    TableId, TooOld,
+};
+use tombolo_data::{Due, Rules};
+use tombolo_store::{ConcurrentStore, Reader};
 
-/// Number of keys of many writes that are loaded into the CPU cache at once.
-const PREFETCHED: usize = 64;
+/// Number of times that a transaction runs without the table's lock before it takes the lock, so
+/// that a busy key cannot starve the transaction.
+const OPTIMISTIC_RUNS: usize = 4;
 
-/// Maximum number of collection members that one call of a scan skips.
-const MOST_PASSED: usize = 4_096;
-
-/// A value that outlives the read. It dereferences to its bytes, which its clones share.
+/// Parts of the node that all its tables use.
 #[derive(Clone)]
-pub struct Value {
-    bytes: Bytes,
-    expires: Option<SystemTime>,
+pub(crate) struct Common {
+    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) functions: Arc<Functions>,
+    pub(crate) memory: Arc<Memory>,
+    pub(crate) caches: Arc<Caches>,
+    pub(crate) lists: Lists,
+    /// Cancelled when the node ends.
+    pub(crate) running: CancellationToken,
 }
 
-#[derive(Clone)]
-enum Bytes {
-    /// Bytes in the memory of this node's table.
-    Kept(Kept),
-    /// A copy, for example from another node's table.
-    Own(Arc<[u8]>),
-}
-
-impl PartialEq for Value {
-    fn eq(&self, other: &Value) -> bool {
-        (&**self, self.expires) == (&**other, other.expires)
-    }
-}
-
-impl Eq for Value {}
-
-impl fmt::Debug for Value {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Value").field("bytes", &&**self).field("expires", &self.expires).finish()
-    }
-}
-
-impl Value {
-    pub(crate) fn new(bytes: Arc<[u8]>, expires: Option<SystemTime>) -> Value {
-        Value { bytes: Bytes::Own(bytes), expires }
-    }
-
-    /// Returns the expiry. `None` if the value does not expire.
-    pub fn expires(&self) -> Option<SystemTime> {
-        self.expires
-    }
-}
-
-impl Deref for Value {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match &self.bytes {
-            Bytes::Kept(kept) => kept.entry().value.unwrap_or_default(),
-            Bytes::Own(bytes) => bytes,
+impl Common {
+    pub(crate) fn new(functions: Arc<Functions>, max_memory: Option<u64>) -> Common {
+        Common {
+            mesh: Arc::default(),
+            functions,
+            memory: Arc::new(Memory::new(max_memory)),
+            caches: Arc::default(),
+            lists: Lists::default(),
+            running: CancellationToken::new(),
         }
     }
 }
@@ -108,70 +133,146 @@ impl Deref for Value {
 /// and calls of this type: use [`Table::transaction`](crate::Table::transaction).
 #[derive(Clone)]
 pub struct RawTable {
-    pub(crate) shared: Arc<SharedTable>,
-    encoding: Encoding,
-    pub(crate) handle: Arc<Handle>,
+    state: Arc<TableState>,
+    /// The node of the table. `None` in the handles that the node's engine stores.
+    node: Option<Arc<Handle>>,
 }
 
 debug_as!(RawTable, table, name: table.name(), kind: table.kind(), len: table.len());
 
+/// The fields that all handles of a table share. The core's state machine is behind a lock
+/// that is held briefly. The records beside it are read without a lock.
+///
+/// Lock order: the node machine, a table, a link's queue. None is held over a wait. The waiters'
+/// lock is taken last. Wakers are called while neither it nor a table's lock is held.
+struct TableState {
+    identity: Identity,
+    common: Common,
+    declared: Declared,
+    time: Time,
+    records: Reader,
+    machine: BellLock<Machine>,
+    hub: Hub,
+    acks: Acks,
+    access: Access,
+    /// The shapes of the keys and the values that this process has first opened the table with.
+    shapes: [OnceLock<Shape>; 2],
+}
+
+/// Creating a table, and handles to it.
 impl RawTable {
-    pub(crate) fn new(shared: Arc<SharedTable>, handle: Arc<Handle>) -> RawTable {
-        let encoding = shared.declaration().encoding;
-        RawTable { shared, encoding, handle }
+    /// Creates a closed table, and returns a handle without a node.
+    pub(crate) fn new(
+        new: NewTable<'_>,
+        table: Table<ConcurrentStore>,
+        records: Reader,
+        common: Common,
+    ) -> RawTable {
+        let NewTable { id, name, declaration, epochs, .. } = new;
+        let identity = Identity::new(table.me(), &new);
+        let used = common.lists.used.entrance(id);
+        records.on_use(move || used.enter());
+        let leads = Arc::<AtomicBool>::default();
+        let access = Access::new(Arc::clone(&leads), &common.running);
+        let rules = rules(declaration);
+        let machine = Machine::new(id, table, records.clone(), rules, &common.lists, leads);
+        let state = Arc::new(TableState {
+            identity,
+            declared: Declared::new(name, declaration, epochs, &common.functions, &records),
+            time: Time::new(declaration.is_strict()),
+            records,
+            machine: BellLock::new(machine, Machine::note_changes),
+            hub: Hub::default(),
+            acks: Acks::new(common.lists.awaited.entrance(id)),
+            access,
+            shapes: Default::default(),
+            common,
+        });
+        RawTable { state, node: None }
+    }
+
+    /// Returns a handle to the same table that belongs to `node`.
+    pub(crate) fn with_node(&self, node: Arc<Handle>) -> RawTable {
+        RawTable { state: Arc::clone(&self.state), node: Some(node) }
+    }
+
+    /// Returns a handle to the same table that has no guard, and does not keep the node running.
+    pub(crate) fn lend(&self) -> RawTable {
+        self.with_node(self.node().lend(None))
+    }
+
+    /// Returns a handle to the same table that does not refer to the node at all.
+    pub(crate) fn without_node(&self) -> RawTable {
+        RawTable { state: Arc::clone(&self.state), node: None }
+    }
+
+    /// Returns a handle without a node, unless the table has been freed.
+    fn upgrade(state: &Weak<TableState>) -> Option<RawTable> {
+        Some(RawTable { state: state.upgrade()?, node: None })
+    }
+
+    /// Returns true if both handles refer to the same table, and not only to one of the same name.
+    pub(crate) fn is_same_table(&self, other: &RawTable) -> bool {
+        Arc::ptr_eq(&self.state, &other.state)
+    }
+
+    /// Returns the node of this handle. Panics for a handle without a node.
+    pub(crate) fn node(&self) -> &Handle {
+        self.node.as_deref().expect("only handles with a node are used to reach the engine")
     }
 
     pub(crate) fn engine(&self) -> &Arc<Engine> {
-        &self.handle.engine
+        &self.node().engine
     }
 
-    /// The guard of this handle's writes, if it cleans up after a node.
+    /// Returns the guard of this handle's writes, if the handle belongs to a clean-up hook.
     #[inline]
     pub(crate) fn guard(&self) -> Option<&Arc<Guard>> {
-        self.handle.guard.as_ref()
+        self.node.as_ref()?.guard.as_ref()
     }
+}
 
-    /// Returns the same table without a guard, in a handle that does not keep the node running.
-    pub(crate) fn lend(&self) -> RawTable {
-        RawTable { handle: self.handle.lend(None), ..self.clone() }
-    }
-
+/// The configuration and the size of the table.
+impl RawTable {
     /// The encoding of typed keys and values in this table.
     pub(crate) fn codec(&self) -> Codec {
-        Codec::new(self.name(), self.kind()).with_encoding(self.encoding)
+        Codec::new(self.name(), self.kind()).with_encoding(self.state.identity.encoding())
     }
 
     /// Returns the table's name.
+    #[inline]
     pub fn name(&self) -> &str {
-        self.shared.name()
+        self.state.identity.name()
     }
 
     /// Returns the current declaration. It can be altered while the cluster runs.
     pub fn declaration(&self) -> Declaration {
-        Declaration::clone(&self.shared.declaration())
+        Declaration::clone(&self.state.declared.declaration())
     }
 
     /// True if the table takes writes: the node has joined its cluster, and the table is filled.
     /// Until then reads see the records that have arrived so far, which may be none.
+    #[inline]
     pub fn is_writable(&self) -> bool {
-        self.shared.is_writable()
+        self.state.access.is_open()
     }
 
     /// True while readers on this node may see parts of transactions. See
     /// [`Node::catching_up`](crate::Node::catching_up).
     pub fn is_catching_up(&self) -> bool {
-        self.shared.peek(|table| table.is_catching_up())
+        self.peek(|table| table.is_catching_up())
     }
 
     /// True if the table was dropped, or replaced by another node's. This handle never works again.
+    #[inline]
     pub fn is_withdrawn(&self) -> bool {
-        self.shared.is_withdrawn()
+        self.state.access.is_withdrawn()
     }
 
     /// Accepts writes of this node to the table also while the node's memory is full. This is for a
     /// few small records that must be changed at such a time, such as the rights of users.
     pub fn accept_writes_when_full(&self) {
-        self.shared.access().accept_writes_when_full();
+        self.access().accept_writes_when_full();
     }
 
     /// Waits until the table takes writes.
@@ -187,11 +288,11 @@ impl RawTable {
         loop {
             // Register for the notification first, so that an opening right after the check is not
             // missed.
-            let opened = self.shared.access().changed();
+            let opened = self.access().changed();
             if self.is_writable() {
                 return Ok(());
             }
-            if self.shared.is_withdrawn() {
+            if self.is_withdrawn() {
                 return Err(WriteError::Withdrawn);
             }
             tokio::select! {
@@ -201,31 +302,15 @@ impl RawTable {
         }
     }
 
-    /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
-    /// must not wait, because the table frees no memory meanwhile.
-    pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
-        self.shared.read(key, |entry| {
-            look(entry.and_then(|entry| record(&entry, self.shared.clock_offset())))
-        })
-    }
-
-    /// Returns the receipt of the write that readers see under `key`. It changes with every write,
-    /// also of the same value or of the expiry, and is equal on nodes that show the same write.
-    /// `None` if the key holds no string.
-    pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
-        let dot = self.shared.read(key, |entry| Some(entry?.dot))?;
-        Some(Receipt { origin: dot.origin, seq: dot.seq })
-    }
-
     /// Returns true if the table can have collections: see [`Declaration::takes_collections`].
     pub fn takes_collections(&self) -> bool {
-        self.shared.rules().has_collections
+        self.rules().has_collections
     }
 
     /// Returns the time that is left until `expires`.
     pub(crate) fn time_until(&self, expires: SystemTime) -> Duration {
         // The time of a strict table stands still while it is idle, and may be ahead after a jump.
-        let of_table = self.shared.clock_offset().to_cluster(self.shared.now());
+        let of_table = self.clock_offset().to_cluster(self.now());
         let now = of_table.max(crate::clock::now());
         expires.duration_since(moment(now)).unwrap_or_default()
     }
@@ -233,190 +318,23 @@ impl RawTable {
     /// Returns true if the table is declared `consistency=strict`.
     #[inline]
     pub fn is_strict(&self) -> bool {
-        self.shared.is_strict()
-    }
-
-    /// Returns true if the leader orders every write.
-    #[inline]
-    pub(crate) fn is_ordered(&self) -> bool {
-        self.shared.rules().needs_leader(Order::Table)
-    }
-
-    /// Returns the value of `key`. Its bytes are shared with the table, not copied, and stay as
-    /// they are when the key changes. It takes no lock.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node};
-    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
-    /// pages.insert(b"/", b"<h1>", None)?;
-    /// let page = pages.get(b"/").ok_or("it was put above")?;
-    /// pages.remove(b"/")?;
-    /// assert_eq!(*page, *b"<h1>");
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn get(&self, key: &[u8]) -> Option<Value> {
-        let kept = self.shared.get(key)?;
-        let EntryRef { value, expires, .. } = kept.entry();
-        value?;
-        let expires = expires.map(|at| self.shared.clock_offset().shown(at));
-        Some(Value { bytes: Bytes::Kept(kept), expires })
-    }
-
-    /// Prefetches the records of several keys into the processor's caches. Call it before you read
-    /// or write these keys: the program then waits for memory once instead of once for each key.
-    /// Some dozens of keys at a time are best.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use tombolo::{Declaration, Node};
-    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
-    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
-    /// let keys: [&[u8]; 3] = [b"/", b"/a", b"/b"];
-    /// pages.prefetch(keys);
-    /// keys.iter().for_each(|key| pages.read(key, |found| assert!(found.is_none())));
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
-        self.shared.records().touch(keys);
-    }
-
-    /// Writes a value. Readers on this node see it at once; pass the receipt to
-    /// [`RawTable::acknowledged`] to wait for other nodes. Without `expires` the table's TTL
-    /// applies, if it has any.
-    ///
-    /// # Errors
-    ///
-    /// [`WriteError`]; nothing is changed then. An `ordered` table takes [`RawTable::write`]
-    /// instead.
-    pub fn insert(
-        &self,
-        key: &[u8],
-        value: &[u8],
-        expires: Option<SystemTime>,
-    ) -> Result<Receipt, WriteError> {
-        self.must_not_be_bag()?;
-        self.check_encoding(key, value)?;
-        self.put_record(key, value, expires)
-    }
-
-    /// Writes a record by the key that it has in the store.
-    #[inline]
-    pub(crate) fn put_record(
-        &self,
-        key: &[u8],
-        value: &[u8],
-        expires: Option<SystemTime>,
-    ) -> Result<Receipt, WriteError> {
-        self.check(key.len() + value.len())?;
-        let seq =
-            self.shared.put(self.guard(), once((key, Some(value))), expires.map(millis_at))?;
-        Ok(self.shared.receipt(seq.expect("only a delete may find nothing to write")))
-    }
-
-    /// Writes several values in their order, under one hold of the lock. If one of them is
-    /// too large, none is written.
-    pub(crate) fn put_many(
-        &self,
-        records: &[(&[u8], &[u8])],
-        expires: Option<SystemTime>,
-    ) -> Result<Option<Receipt>, WriteError> {
-        self.must_not_be_bag()?;
-        self.write_records(records, expires)
-    }
-
-    /// Writes records by the keys that they have in the store. If one of them cannot be written,
-    /// none is.
-    fn write_records(
-        &self,
-        records: &[(&[u8], &[u8])],
-        expires: Option<SystemTime>,
-    ) -> Result<Option<Receipt>, WriteError> {
-        self.check(records.iter().map(|(key, value)| key.len() + value.len()).max().unwrap_or(0))?;
-        // Load the next keys into the CPU cache together, so that the writes wait for memory once.
-        let prefetched = records.iter().enumerate().map(|(at, (key, value))| {
-            if at % PREFETCHED == 0 {
-                self.shared
-                    .records()
-                    .touch(records[at..].iter().take(PREFETCHED).map(|(key, _)| *key));
-            }
-            (*key, Some(*value))
-        });
-        let seq = self.shared.put(self.guard(), prefetched, expires.map(millis_at))?;
-        Ok(seq.map(|seq| self.shared.receipt(seq)))
-    }
-
-    /// Deletes a key, in a bag all its objects. Returns `None`, and sends nothing, if the key held
-    /// nothing.
-    pub fn remove(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
-        self.check(key.len())?;
-        if self.kind() == Kind::Bag {
-            return self.remove_objects(key);
-        }
-        Ok(self
-            .shared
-            .put(self.guard(), once((key, None)), None)?
-            .map(|seq| self.shared.receipt(seq)))
-    }
-
-    /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
-    /// to the table. A timeout of 200 ms or more may be exceeded by up to 100
-    /// ms, because the clock is only read once the wait has lasted for some time.
-    ///
-    /// # Errors
-    ///
-    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
-    /// on replicating.
-    ///
-    /// # Cancel safety
-    ///
-    /// A dropped call changes nothing.
-    pub async fn acknowledged(
-        &self,
-        receipt: Receipt,
-        ack: Ack,
-        timeout: Duration,
-    ) -> Result<Acked, AckTimeout> {
-        acknowledged::acknowledged(&self.shared, receipt, ack, timeout).await
-    }
-
-    /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
-    pub(crate) async fn all_acknowledged(
-        &self,
-        last: Option<Receipt>,
-        ack: Ack,
-        timeout: Duration,
-    ) -> Result<Acked, AckTimeout> {
-        match last {
-            Some(receipt) => self.acknowledged(receipt, ack, timeout).await,
-            None => Ok(Acked::default()),
-        }
-    }
-
-    /// Returns the names of the peers that are known to have a write.
-    pub fn acknowledged_by(&self, receipt: Receipt) -> Vec<String> {
-        self.shared.acked_by(receipt).to_vec()
+        self.state.time.is_logged()
     }
 
     /// Returns the number of records: keys that hold a value, or objects of a bag. An expired
     /// record counts until it is swept, some seconds later.
     pub fn len(&self) -> usize {
-        self.shared.with(|table| table.len())
+        self.with(|table| table.len())
     }
 
     /// Returns the number of deleted records that are remembered until every member knows of them.
     pub fn tombstones(&self) -> usize {
-        self.shared.with(|table| table.tombstones())
+        self.with(|table| table.tombstones())
     }
 
     /// Returns the number of expired values that this process has removed.
     pub fn expired(&self) -> u64 {
-        self.shared.with(|table| table.expired())
+        self.with(|table| table.expired())
     }
 
     /// True if the table has no records.
@@ -427,45 +345,13 @@ impl RawTable {
     /// Returns the sum of hashes over the live records: dot, key, value and expiry of each. Two
     /// nodes that have taken in the same writes and have the same fingerprint have the same table.
     pub fn fingerprint(&self) -> u64 {
-        self.shared.with(|table| table.fingerprint())
-    }
-
-    /// Calls `see` with every record, in no order. A record that exists during the whole call is
-    /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
-    pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
-        self.shared.records().for_each(self.shared.now(), |key, entry| {
-            show(&self.shared, key, entry, &mut see);
-        });
-    }
-
-    /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` records or
-    /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
-    /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
-    /// exists during the whole scan is shown exactly once. Members of collections are left out: see
-    /// [`RawTable::look`].
-    pub fn scan(
-        &self,
-        cursor: u64,
-        at_least: usize,
-        mut see: impl FnMut(&[u8], RawRecord<'_>),
-    ) -> u64 {
-        let mut shown = 0;
-        let mut passed = 0;
-        // The keys of members have no special meaning in tables without collections.
-        let parts = if self.takes_collections() { Parts::Counters } else { Parts::All };
-        self.shared.records().scan_while(cursor, parts, self.shared.now(), |key, entry| {
-            match show(&self.shared, key, entry, &mut see) {
-                true => shown += 1,
-                false => passed += 1,
-            }
-            let is_enough = shown >= at_least || passed >= MOST_PASSED;
-            if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
+        self.with(|table| table.fingerprint())
     }
 
     /// Returns the kind of the table: set, ordered set or bag.
+    #[inline]
     pub fn kind(&self) -> Kind {
-        self.shared.kind()
+        self.state.identity.kind()
     }
 
     /// Returns [`WriteError::Kind`] unless each key of the table holds a bag of objects.
@@ -479,35 +365,232 @@ impl RawTable {
         let kind = self.kind();
         if kind == Kind::Bag { Err(WriteError::Kind(kind)) } else { Ok(()) }
     }
+}
 
-    pub(crate) fn check(&self, size: usize) -> Result<(), WriteError> {
-        if !self.is_writable() {
-            let withdrawn = self.shared.is_withdrawn();
-            return Err(if withdrawn { WriteError::Withdrawn } else { WriteError::NotReady });
-        }
-        if self.shared.mesh().has_ended() {
-            return Err(WriteError::Stopped);
-        }
-        if size > MAX_RECORD {
-            return Err(WriteError::TooLarge { size, limit: MAX_RECORD });
-        }
-        Ok(())
+/// The parts of the state, for the rest of this crate.
+impl RawTable {
+    /// Returns the shapes of the key and value types that the table was first opened with.
+    pub(crate) fn shapes(&self) -> &[OnceLock<Shape>; 2] {
+        &self.state.shapes
+    }
+
+    /// Returns the incarnation of this process.
+    #[inline]
+    pub(crate) fn me(&self) -> Incarnation {
+        self.state.identity.me()
+    }
+
+    #[inline]
+    pub(crate) fn id(&self) -> TableId {
+        self.state.identity.id()
+    }
+
+    /// Returns the name by which the node machine knows the table. It differs from
+    /// [`RawTable::name`] while a strict table has that name.
+    pub(crate) fn declared_name(&self) -> &str {
+        self.state.identity.declared_name()
+    }
+
+    pub(crate) fn set_shadowed(&self, is_shadowed: bool) {
+        self.state.identity.set_shadowed(is_shadowed);
+    }
+
+    pub(crate) fn epochs(&self) -> Arc<Epochs> {
+        self.state.declared.epochs()
+    }
+
+    /// Returns the message that declares this table.
+    pub(crate) fn declare(&self) -> Message {
+        let declaration = self.declaration();
+        Message::Declare { name: self.full_name(), declaration, epochs: (*self.epochs()).clone() }
+    }
+
+    /// Returns the name by which nodes identify this table to each other.
+    pub(crate) fn full_name(&self) -> String {
+        self.state.identity.full_name()
+    }
+
+    /// Returns the receipt of a write of this node.
+    #[inline]
+    pub(crate) fn receipt(&self, seq: u64) -> Receipt {
+        self.state.identity.receipt(seq)
+    }
+
+    #[inline]
+    pub(crate) fn mesh(&self) -> &Arc<Mesh> {
+        &self.state.common.mesh
+    }
+
+    #[inline]
+    pub(crate) fn memory(&self) -> &Arc<Memory> {
+        &self.state.common.memory
+    }
+
+    /// Returns the current rules of transactions.
+    #[inline]
+    pub(crate) fn rules(&self) -> Rules {
+        self.state.declared.rules()
+    }
+
+    /// Returns the current judge of siblings, which applies the table's policy.
+    pub(crate) fn judge(&self) -> Arc<Judge> {
+        self.state.declared.judge()
+    }
+
+    pub(crate) fn judging(&self) -> &Judging {
+        self.state.declared.judging()
+    }
+
+    /// Returns the time by which readers see expiries.
+    #[inline]
+    pub(crate) fn now(&self) -> Millis {
+        self.state.time.logged().unwrap_or_else(now)
+    }
+
+    /// Returns the offset of [`RawTable::now`] and of the stored times from the cluster time.
+    #[inline]
+    pub(crate) fn clock_offset(&self) -> ClockOffset {
+        // Reads of other tables do not pay for loading the rules.
+        if self.is_strict() { self.rules().clock_offset } else { ClockOffset::NONE }
+    }
+
+    #[inline]
+    pub(crate) fn records(&self) -> &Reader {
+        &self.state.records
+    }
+
+    /// Returns the watchers of the table.
+    pub(crate) fn hub(&self) -> &Hub {
+        &self.state.hub
+    }
+
+    #[inline]
+    pub(crate) fn acks(&self) -> &Acks {
+        &self.state.acks
+    }
+
+    #[inline]
+    pub(crate) fn access(&self) -> &Access {
+        &self.state.access
+    }
+
+    #[inline]
+    pub(crate) fn congestion(&self) -> &Congestion {
+        self.state.machine.congestion()
     }
 }
 
-/// Passes a scanned record to `see` if readers see it as a string. Returns false if they do not.
-fn show(
-    table: &SharedTable,
-    stored: &[u8],
-    entry: EntryRef<'_>,
-    see: &mut impl FnMut(&[u8], RawRecord<'_>),
-) -> bool {
-    let mut is_shown = false;
-    table.fold(stored, entry, |key, entry| {
-        // The keys of members have no special meaning in tables without collections.
-        is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
-        let shown = record(&entry, table.clock_offset()).filter(|_| is_shown);
-        shown.into_iter().for_each(|record| see(key, record));
-    });
-    is_shown
+/// The table's life cycle, and steps under its lock.
+impl RawTable {
+    /// Adopts an altered declaration.
+    pub(crate) fn adopt(&self, declaration: &Declaration, epochs: Epochs) {
+        let mut machine = self.state.machine.lock();
+        machine.table_mut().adopt(declaration, epochs.clone());
+        let functions = &self.state.common.functions;
+        self.state.declared.alter(
+            self.declared_name(),
+            declaration,
+            epochs,
+            functions,
+            &self.state.records,
+        );
+        machine.keyspace().adopt(self.rules());
+        self.note_if_cache(&mut machine);
+    }
+
+    /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
+    pub(crate) fn with<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
+        let mut machine = self.state.machine.lock();
+        machine.table_mut().set_wall(self.now());
+        let result = step(machine.table_mut());
+        machine.follow_peers();
+        // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
+        // values (rule 9).
+        if self.is_writable() {
+            self.write_to(&mut machine, |writer| writer.delete_overtaken());
+        }
+        self.note_if_cache(&mut machine);
+        // A node that ends closes its links. Without peers to wait for, all writes would seem
+        // acknowledged.
+        let has_moved =
+            !self.mesh().has_ended() && self.state.acks.note_acked(machine.table().acked_by_all());
+        drop(machine);
+        self.state.acks.release(has_moved);
+        result
+    }
+
+    /// Runs a short step on the machine that cannot end the wait of any writer.
+    pub(crate) fn peek<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
+        step(self.state.machine.lock().table_mut())
+    }
+
+    /// Runs a short step on the machine and the lines of clients that wait for its keys.
+    pub(crate) fn watching<R>(
+        &self,
+        step: impl FnOnce(&mut Table<ConcurrentStore>, &mut Lines) -> R,
+    ) -> R {
+        let mut machine = self.state.machine.lock();
+        let (table, lines) = machine.watching();
+        step(table, lines)
+    }
+
+    /// Opens the table for writes.
+    pub(crate) fn open(&self) {
+        self.state.access.open();
+        self.note_if_cache(&mut self.state.machine.lock());
+    }
+
+    /// Marks the table as dropped, or as replaced by another before it was ever open. No writer
+    /// waits for peers any more.
+    pub(crate) fn withdraw(&self) {
+        self.state.access.withdraw();
+        self.with(|table| {
+            let contacts: Vec<Incarnation> = table.contacts().map(|(peer, _)| peer).collect();
+            contacts.into_iter().for_each(|peer| table.detach(peer));
+        });
+    }
+
+    /// Keeps changes in the feed from now on. Returns the number of the last change so far.
+    pub(crate) fn start_feed(&self) -> u64 {
+        self.peek(Table::watch)
+    }
+
+    /// Returns at most `most` changes after the one with the given number.
+    pub(crate) fn changes_since(
+        &self,
+        number: u64,
+        most: usize,
+    ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        self.peek(|table| table.changes_since(number, most))
+    }
+
+    /// Waits until the feed has changes that no earlier call has reported.
+    pub(crate) async fn changed(&self) {
+        self.state.machine.rung().await;
+    }
+
+    /// Does one step of upkeep. Returns true if the current round has more to do.
+    pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
+        let mut machine = self.state.machine.lock();
+        let has_more = machine.upkeep(steady(), self.now(), may_sweep);
+        machine.warn_of_overruns(self.name());
+        has_more
+    }
+
+    /// Returns the first deadline of a collection, or the first that follows `after`.
+    pub(crate) fn next_deadline(&self, after: Option<&Due>) -> Option<Millis> {
+        Some(tombolo_data::Records::due(&self.state.records, after, Millis(u64::MAX), 1).pop()?.0)
+    }
+
+    /// Does one step of the upkeep of collections.
+    pub(crate) fn clean(&self) -> tombolo_data::Upkeep {
+        let mut machine = self.state.machine.lock();
+        if !self.is_withdrawn() {
+            machine.list_collections();
+        }
+        if !self.is_writable() {
+            return tombolo_data::Upkeep::default();
+        }
+        self.write_to(&mut machine, |writer| writer.upkeep())
+    }
 }

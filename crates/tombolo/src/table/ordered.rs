@@ -130,15 +130,15 @@ impl RawTable {
         back: bool,
         mut see: impl FnMut(&[u8], RawRecord<'_>) -> ControlFlow<()>,
     ) {
-        let Some(ordered) = self.shared.records().ordered() else { return };
-        let offset = self.shared.clock_offset();
+        let Some(ordered) = self.records().ordered() else { return };
+        let offset = self.clock_offset();
         let see = |key: &[u8], entry: EntryRef<'_>| {
             record(&entry, offset).map_or(ControlFlow::Continue(()), |record| see(key, record))
         };
         if back {
-            ordered.range_back(from, to, self.shared.now(), see);
+            ordered.range_back(from, to, self.now(), see);
         } else {
-            ordered.range(from, to, self.shared.now(), see);
+            ordered.range(from, to, self.now(), see);
         }
     }
 }

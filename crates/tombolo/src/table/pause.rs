@@ -2,8 +2,8 @@
 
 use crate::model::debug_as;
 use crate::model::error::WriteError;
-use crate::shared::parts::turnstile::{Busy, Turnstile};
 use crate::table::RawTable;
+use crate::table::parts::turnstile::{Busy, Turnstile};
 use std::convert::Infallible;
 use std::future::Future;
 use tokio::sync::SemaphorePermit;
@@ -21,7 +21,7 @@ impl Drop for PauseGuard {
     fn drop(&mut self) {
         let table = &self.table;
         table.turnstile().open(|| {
-            let id = table.shared.id();
+            let id = table.id();
             let Ok(()) =
                 table.engine().command::<Infallible>(|node, now| Ok(node.unpause(now, id)));
         });
@@ -72,7 +72,7 @@ impl RawTable {
     /// # }
     /// ```
     pub fn pause(&self) -> PauseGuard {
-        self.turnstile().close(|| self.engine().driver().lock().pause(self.shared.id()));
+        self.turnstile().close(|| self.engine().driver().lock().pause(self.id()));
         PauseGuard { table: self.clone() }
     }
 
@@ -80,7 +80,7 @@ impl RawTable {
     /// would occupy another thread, unless it waits for [`RawTable::decongested`] first.
     #[inline]
     pub fn is_congested(&self) -> bool {
-        self.shared.congestion().is_there()
+        self.congestion().is_there()
     }
 
     /// Waits until a [congested](RawTable::is_congested) table has let a thread through.
@@ -89,7 +89,7 @@ impl RawTable {
     ///
     /// A dropped call changes nothing.
     pub async fn decongested(&self) {
-        self.shared.congestion().eased().await;
+        self.congestion().eased().await;
     }
 
     /// True if a writer has to wait: the table is paused, or writers that waited for the end of a
@@ -165,13 +165,13 @@ impl RawTable {
             // Prefer a completed wait, even if the node stops at the same moment.
             biased;
             done = wait => Ok(done),
-            () = self.shared.access().running().cancelled() => {
+            () = self.access().running().cancelled() => {
                 Err(if self.is_withdrawn() { WriteError::Withdrawn } else { WriteError::Stopped })
             }
         }
     }
 
     pub(crate) fn turnstile(&self) -> &Turnstile {
-        self.shared.access().turnstile()
+        self.access().turnstile()
     }
 }

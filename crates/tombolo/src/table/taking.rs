@@ -60,7 +60,7 @@ impl Drop for Caller {
         // In this order a leaving node finds the operation as a taker or as a stray.
         self.under_way.abandon();
         if let Some(number) = self.number {
-            self.under_way.table.handle.strays.remove_taker(number);
+            self.under_way.table.node().strays.remove_taker(number);
         }
     }
 }
@@ -70,9 +70,9 @@ impl Taker for UnderWay {
         let mut pending = self.pending.lock();
         let Some((operation, caller)) = pending.take() else { return };
         let table = self.table.clone();
-        let strays = Arc::clone(&table.handle.strays);
+        let strays = Arc::clone(&table.node().strays);
         let op = AtomicOp::new(&self.ops[0].key[..], self.ops[0].edit.clone());
-        let (stray, mut result) = strays.add(table.shared.id(), op);
+        let (stray, mut result) = strays.add(table.id(), op);
         drop(pending);
         caller.wake();
         let expires = self.expires;
@@ -113,7 +113,7 @@ impl RawTable {
         if self.guard().is_some() && is_undoable(op) {
             return None;
         }
-        Some(self.handle.strays.inherit(self.shared.id(), op).await?.bytes)
+        Some(self.node().strays.inherit(self.id(), op).await?.bytes)
     }
 
     /// Does the same as [`RawTable::first_result`], for a first operation that takes something from
@@ -132,7 +132,7 @@ impl RawTable {
         let operation = Box::pin(async move { table.first_result(&owned, ack, timeout).await });
         let pending = Mutex::new(Some((operation as Operation, Waker::noop().clone())));
         let under_way = Arc::new(UnderWay { table: self.clone(), ops, expires, pending });
-        let add = || self.handle.strays.add_taker(Arc::clone(&under_way) as _);
+        let add = || self.node().strays.add_taker(Arc::clone(&under_way) as _);
         let number = goes_back.then(|| add().ok_or(WriteError::Stopped)).transpose()?;
         let caller = Caller { under_way, number };
         poll_fn(|context| caller.under_way.poll(context)).await
@@ -146,14 +146,9 @@ impl RawTable {
         ack: Ack,
         timeout: Duration,
     ) -> Result<AtomicResult, WriteError> {
-        let mut results = Vec::new();
-        let is_written =
-            match self.operate_into(&mut results, ops, Order::Leader, ack, timeout).await {
-                Ok(acked) => acked.receipt.is_some(),
-                Err(WriteError::Timeout(_)) => true,
-                Err(error) => return Err(error),
-            };
-        match (results.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
+        let committed = self.operate(ops, Order::Leader, ack, timeout).await?;
+        let is_written = !committed.acked.is_ok_and(|acked| acked.receipt.is_none());
+        match (committed.output.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
             // Without a write, the clean-up after a node has spared the record.
             (AtomicResult::Done(_), Expect::Value(value)) => {
                 Ok(AtomicResult::Done(is_written.then(|| value.clone())))

@@ -18,7 +18,7 @@ impl RawTable {
     /// Returns true if the table holds Rust values: see [`Encoding::Typed`].
     #[inline]
     pub fn is_typed(&self) -> bool {
-        self.encoding == Encoding::Typed
+        self.state.identity.encoding() == Encoding::Typed
     }
 
     /// Returns a key as text. In a typed table that is JSON. In others, bytes that are not UTF-8

@@ -5,6 +5,7 @@ use crate::codec::{Codec, EncodesAs};
 use crate::model::debug_as;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
+use crate::table::Route;
 use crate::table::batch::RawBatch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -127,7 +128,8 @@ where
             self.raw,
             |batch, mut options| async move {
                 let table = batch.table();
-                if table.is_ordered() || options.lease.is_some() || options.has_expiry() {
+                let needs_leader = table.route(Order::Table) != Route::Local;
+                if needs_leader || options.lease.is_some() || options.has_expiry() {
                     let given = options;
                     let ops = options.in_turn(table, || operations(&batch, given)).await?;
                     return Ok(options.operate(table, &ops, Order::Table).await?.0);

@@ -1,7 +1,7 @@
 //! Removing the records that name a node, once that node is down.
 
 use super::{Bag, Table};
-use crate::table::orphans;
+use crate::orphans;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

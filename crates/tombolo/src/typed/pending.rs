@@ -6,6 +6,7 @@ use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, Acked};
 use crate::table::RawTable;
 use crate::table::lease::{self, Lease};
+use crate::table::write::WriteRequest;
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -88,12 +89,14 @@ impl Options {
             let results = ops.iter().map(|op| self.apply(at, op));
             Ok::<Vec<_>, WriteError>(results.collect::<Result<_, _>>()?)
         };
-        // An operation cannot name an owner, so the writes of a lease travel as a proposal.
-        let (acked, results) = match (lease, order) {
-            (None, _) => raw.operate(ops, order, ack, timeout).await?,
-            (_, Order::Table) => Box::pin(raw.write_with(ack, timeout, run)).await?,
-            (_, Order::Leader) => Box::pin(raw.propose(ack, timeout, run)).await?,
+        let committed = match lease {
+            None => raw.operate(ops, order, ack, timeout).await?,
+            // An encoded operation cannot name a lease, so this write cannot be forwarded.
+            Some(_) => {
+                Box::pin(raw.submit(WriteRequest::closure(order, run), ack, timeout)).await?
+            }
         };
+        let (acked, results) = committed.acknowledged()?;
         Ok((acked, results.into_iter().next()))
     }
 }

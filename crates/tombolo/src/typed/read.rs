@@ -117,7 +117,7 @@ where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        let record = self.codec.with_key::<K, _, _>(key, |key| self.raw.shared.get(key))??;
+        let record = self.codec.with_key::<K, _, _>(key, |key| self.raw.get_record(key))??;
         Some(Ref { record, codec: &self.codec })
     }
 

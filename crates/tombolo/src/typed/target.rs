@@ -6,7 +6,7 @@ use crate::codec::EncodeError;
 use crate::codec::packed::Packed;
 use crate::model::error::WriteError;
 use crate::model::receipt::{Acked, Receipt};
-use crate::table::RawTable;
+use crate::table::{RawTable, Route};
 use std::time::SystemTime;
 use tombolo_data::{AtomicOp, Edit, Expiry, Order, Transaction};
 use tombolo_store::Spot;
@@ -57,7 +57,8 @@ impl Target<'_> {
             self.raw.check(all.iter().map(|it| it.0.len() + it.1.len()).max().unwrap_or(0))?;
             return all.iter().try_for_each(|(key, value)| self.put(key, value));
         };
-        self.raw.put_many(all, expires).map(|receipt| self.last = receipt.or(self.last))
+        self.raw.must_not_be_bag()?;
+        self.raw.put_records(all, expires).map(|receipt| self.last = receipt.or(self.last))
     }
 
     pub(super) fn delete(&mut self, key: &[u8]) -> Done {
@@ -74,7 +75,7 @@ impl Target<'_> {
             return Ok(());
         }
         let run = |at: &mut Transaction<'_>| Ok::<_, WriteError>(at.apply(&op)?);
-        let (receipt, _) = self.raw.transact_in(Order::Table, run)?;
+        let (receipt, _) = self.raw.try_submit(Order::Table, run)?;
         self.last = receipt.or(self.last);
         Ok(())
     }
@@ -118,7 +119,7 @@ impl<R> One<R> {
         rest: impl FnOnce() -> Result<R, EncodeError>,
     ) -> Result<One<R>, EncodeError> {
         let key = key?;
-        let spot = raw.shared.records().approach(&key);
+        let spot = raw.records().approach(&key);
         Ok(One { rest: rest()?, key, spot })
     }
 }
@@ -134,7 +135,7 @@ impl One<()> {
 
 impl<R> Writes for One<R> {
     fn arrive(&self, raw: &RawTable) {
-        raw.shared.records().arrive(self.spot);
+        raw.records().arrive(self.spot);
     }
 }
 
@@ -155,7 +156,7 @@ impl Call<'_> {
             // place.
             let encoded = encoded?;
             encoded.arrive(&raw);
-            let collects = raw.is_ordered() || options.lease.is_some();
+            let collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
             let expiry = options.expiry;
             let apply = || {
                 let mut target = Target::new(&raw, expiry, collects);

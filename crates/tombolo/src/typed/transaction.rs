@@ -4,6 +4,7 @@ use super::Table;
 use super::pending::{Call, Options, Write};
 use crate::model::error::WriteError;
 use crate::table::RawTable;
+use crate::table::write::WriteRequest;
 use std::cell::RefCell;
 use std::fmt;
 use std::time::Duration;
@@ -166,7 +167,9 @@ async fn transact<R, E: From<WriteError>>(
         let run = Run { at: RefCell::new(at) };
         work(Transaction { table: &table, options, run: &run })
     };
-    Ok(table.propose(options.ack, options.timeout, run).await?.1)
+    let committed =
+        table.submit(WriteRequest::optimistic(run), options.ack, options.timeout).await?;
+    Ok(committed.acknowledged()?.1)
 }
 
 impl<K, V> Table<K, V> {

@@ -1,7 +1,7 @@
 //! Reads the records of a table in bounded steps.
 
-use crate::shared::SharedTable;
-use crate::shared::span::Span;
+use crate::table::RawTable;
+use crate::table::span::Span;
 use std::ops::{Bound, ControlFlow};
 use tombolo_core::{Cursor, EntryRef};
 use tombolo_data::stored;
@@ -51,13 +51,13 @@ impl Content {
     /// on none. Returns true once everything has been read.
     pub(super) fn step(
         &mut self,
-        table: &SharedTable,
+        table: &RawTable,
         span: &Span,
         mut see: impl FnMut(&[u8], EntryRef<'_>),
     ) -> bool {
         // A watch of one key must not read the whole table.
         let next = if let Some(only) = span.only() {
-            table.read(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
+            table.read_entry(only, |entry| entry.into_iter().for_each(|e| see(only, e)));
             let members = stored::members(table.records(), only, table.now());
             members.iter().for_each(|(record, entry)| see(record, entry.as_ref()));
             None
@@ -73,7 +73,7 @@ impl Content {
 
     fn range(
         &self,
-        table: &SharedTable,
+        table: &RawTable,
         span: &Span,
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {
@@ -98,7 +98,7 @@ impl Content {
 
     fn scan(
         &self,
-        table: &SharedTable,
+        table: &RawTable,
         span: &Span,
         see: &mut impl FnMut(&[u8], EntryRef<'_>),
     ) -> Option<At> {

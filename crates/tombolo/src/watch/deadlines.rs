@@ -2,7 +2,7 @@
 
 use super::WatchEvent;
 use crate::clock::ClockOffset;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
@@ -79,7 +79,7 @@ impl Deadlines {
     pub(super) fn next_due(
         &mut self,
         context: &mut Context<'_>,
-        table: &SharedTable,
+        table: &RawTable,
         shows: impl Fn(&[u8]) -> bool,
     ) -> Option<WatchEvent> {
         loop {

@@ -7,7 +7,7 @@ mod deadlines;
 mod stream;
 mod typed;
 
-pub use crate::shared::span::Filter;
+pub use crate::table::span::Filter;
 pub use cursor::Cursor;
 pub use database::DatabaseWatch;
 pub use stream::Watch;
@@ -127,25 +127,25 @@ impl RawTable {
     /// The future does not keep the node running. It ends with the node, or when the table is
     /// dropped. If it is dropped before, later expiries are told by the sweep.
     pub fn tell_expiries(&self) -> impl Future<Output = ()> + Send + use<> {
-        let part = Arc::clone(&self.shared);
-        let strict = Arc::downgrade(&self.handle.strict);
-        let running = part.access().running().clone();
+        let table = self.without_node();
+        let strict = Arc::downgrade(&self.node().strict);
+        let running = table.access().running().clone();
         let telling = async move {
-            let mut told = part.now();
+            let mut told = table.now();
             loop {
-                let deadline = part.next_deadline(Some(&(told, Box::default())));
-                let next = [part.peek(|table| table.next_expiry()), deadline];
-                let is_due = |at| at <= part.clock_offset().to_table(crate::clock::now());
+                let deadline = table.next_deadline(Some(&(told, Box::default())));
+                let next = [table.peek(|table| table.next_expiry()), deadline];
+                let is_due = |at| at <= table.clock_offset().to_table(crate::clock::now());
                 // The time of a strict table moves only when somebody asks for it.
-                if part.is_strict()
+                if table.is_strict()
                     && next.into_iter().flatten().any(is_due)
                     && let Some(strict) = strict.upgrade()
                 {
-                    let _ = Box::pin(strict.request(&part, None, BARRIER)).await;
+                    let _ = Box::pin(strict.request(&table, None, BARRIER)).await;
                 }
                 let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
-                told = part.now();
-                while part.write(|writer| writer.tell_expiries(&mut after)) {
+                told = table.now();
+                while table.with_writer(|writer| writer.tell_expiries(&mut after)) {
                     tokio::task::yield_now().await;
                 }
                 timer::sleep(LOOK).await;
@@ -157,12 +157,12 @@ impl RawTable {
     /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal
     /// of what readers do not see as nothing. Or stops that.
     pub fn announce_upkeep(&self, announces: bool) {
-        self.shared.write(|writer| writer.keyspace.announce_upkeep(announces));
+        self.with_writer(|writer| writer.keyspace.announce_upkeep(announces));
     }
 
     /// Returns the number of times that this node may have skipped writes. A node that was behind
     /// gets only the last value of each key, and so do its watches. Takes the table's lock.
     pub fn skips(&self) -> u64 {
-        self.shared.peek(|table| table.skips())
+        self.peek(|table| table.skips())
     }
 }

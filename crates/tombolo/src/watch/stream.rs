@@ -6,10 +6,9 @@ use super::deadlines::Deadlines;
 use super::{Cursor, WatchEvent};
 use crate::clock::ClockOffset;
 use crate::model::debug_as;
-use crate::shared::SharedTable;
-use crate::shared::hub::{BATCH, Found, Inbox};
-use crate::shared::span::{Filter, Span};
 use crate::table::RawTable;
+use crate::table::hub::{BATCH, Found, Inbox};
+use crate::table::span::{Filter, Span};
 use futures_core::Stream;
 use std::collections::VecDeque;
 use std::future::Future;
@@ -28,7 +27,7 @@ use tombolo_store::Kept;
 /// node or when the table is dropped.
 pub struct Watch {
     span: Span,
-    table: Arc<SharedTable>,
+    table: RawTable,
     inbox: Arc<Inbox>,
     /// Number of the last change that was read from the inbox or the feed.
     read: u64,
@@ -87,7 +86,7 @@ impl Watch {
             _ => Shape::Values,
         };
         let span = Span::new(filter, shape != Shape::Values);
-        let table = Arc::clone(&raw.shared);
+        let table = raw.without_node();
         let inbox = table.hub().register(&table, &span, engine.runtime());
         let mut watch = Watch {
             table,
@@ -102,7 +101,7 @@ impl Watch {
             content: None,
             changes: VecDeque::new(),
             deadlines: None,
-            ended: Box::pin(raw.shared.access().running().clone().cancelled_owned()),
+            ended: Box::pin(raw.access().running().clone().cancelled_owned()),
         };
         match start {
             Start::Content | Start::Now => watch.begin(),
@@ -197,7 +196,7 @@ impl Watch {
         self.deadlines.iter_mut().for_each(Deadlines::clear);
         self.inbox.give_up();
         // Note the feed's position before reading the content, so that no change is missed.
-        self.read = self.table.watch();
+        self.read = self.table.start_feed();
         self.emitted = self.read;
         self.content = self.tells_content.then(Content::default);
     }
@@ -270,7 +269,7 @@ impl Watch {
 
     fn poll_expired(&mut self, context: &mut Context<'_>) -> Poll<WatchEvent> {
         let Watch { deadlines: Some(deadlines), table, .. } = self else { return Poll::Pending };
-        let shows = |record: &[u8]| table.get(record).is_some();
+        let shows = |record: &[u8]| table.get_record(record).is_some();
         deadlines.next_due(context, table, shows).map_or(Poll::Pending, Poll::Ready)
     }
 
@@ -346,7 +345,7 @@ fn follow(
 }
 
 /// Converts a change into the event that the watch emits.
-fn shown(table: &SharedTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
+fn shown(table: &RawTable, change: &KeyChange, shape: Shape, offset: ClockOffset) -> WatchEvent {
     let mut seen = Some((Arc::clone(&change.value), change.expires));
     if change.contested {
         // The key has siblings. The policy is asked here, where a slow resolver delays only this
@@ -373,12 +372,12 @@ fn shown(table: &SharedTable, change: &KeyChange, shape: Shape, offset: ClockOff
     }
 }
 
-fn is_expiry(table: &SharedTable, change: &KeyChange) -> bool {
+fn is_expiry(table: &RawTable, change: &KeyChange) -> bool {
     change.kind == ChangeKind::Delete && change.expires.is_some_and(|at| at <= table.now())
 }
 
 /// Returns the event for a change of a number with increments. `None` for other changes.
-fn counted(table: &SharedTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
+fn counted(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> Option<WatchEvent> {
     let increments_of = counted_key(&change.key);
     let key = increments_of.unwrap_or(&change.key);
     let sums = table.records().collection(key, table.now());
@@ -387,7 +386,7 @@ fn counted(table: &SharedTable, change: &KeyChange, offset: ClockOffset) -> Opti
     if sums.is_none() && increments_of.is_none() {
         return None;
     }
-    let found = table.get(key);
+    let found = table.get_record(key);
     let entry = found.as_ref().map(Kept::entry);
     let expires = entry.and_then(|entry| entry.expires).map(|at| offset.shown(at));
     // A number is new if one record alone holds all its increments, and nobody has set it.
@@ -414,13 +413,13 @@ fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
 
 /// Returns true for changes that readers of a number do not see: a fold of its sums, and the delete
 /// of a sum whose increments were all taken away before.
-fn is_silent(table: &SharedTable, change: &KeyChange) -> bool {
+fn is_silent(table: &RawTable, change: &KeyChange) -> bool {
     let Some(key) = counted_key(&change.key) else { return false };
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
     if subject.is_fold(&change.value) {
         // A sealed sum is also deleted when its number has expired, and may be new to this node.
-        return change.kind == ChangeKind::Update || is_delete && table.get(key).is_some();
+        return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
     }
     is_delete && subject.is_removal(&change.value)
 }

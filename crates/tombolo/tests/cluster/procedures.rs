@@ -1,6 +1,9 @@
 //! Procedures: a call reaches the one that it names, whichever node leads.
 
-use crate::common::{PATIENCE, builder, cluster, tables, transact, until, value, whole};
+use crate::common::{
+    PATIENCE, builder, cluster, cut_apart, declare, declared, heal_all, tables, transact, until,
+    value, whole,
+};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -139,4 +142,28 @@ async fn a_leader_whose_call_hangs_gives_it_up_and_steps_down() {
     drop(open);
     whole(&nodes).await;
     assert_eq!(value(&tables[0], b"never"), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_that_reads_an_unresolved_conflict_needs_the_procedure_on_its_own_node() {
+    let (nodes, _) = cluster(2).await;
+    let tables = declare(&nodes, "x", &declared("merge_only")).await;
+    cut_apart(&nodes[..1], &nodes[1..]);
+    until("n1 is alone", || nodes[0].status().links.is_empty()).await;
+    tables[0].insert(b"n", b"1", None).unwrap();
+    tables[1].insert(b"n", b"2", None).unwrap();
+    heal_all(&nodes);
+    until("both values are kept", || tables.iter().all(|it| it.siblings(b"n").len() == 2)).await;
+    whole(&nodes).await;
+
+    let append = |at: &mut Transaction<'_>, _: &[u8]| {
+        _ = at.append(b"n", b"0");
+        Vec::new()
+    };
+    nodes[0].set_procedure("append", append);
+    assert_eq!(call(&tables[1], "append", false).await, Err(Refused::UnresolvedConflict.into()));
+    // With the procedure, the caller runs it, and finds that the policy keeps both values.
+    nodes[1].set_procedure("append", append);
+    assert_eq!(call(&tables[1], "append", false).await, Err(WriteError::Undecided));
+    assert!(tables.iter().all(|table| table.siblings(b"n").len() == 2));
 }

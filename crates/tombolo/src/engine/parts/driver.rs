@@ -3,7 +3,7 @@
 use crate::engine::parts::tables::Tables;
 use crate::engine::parts::tables::registry::Host;
 use crate::patience::{Holds, PatientMutex};
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use parking_lot::{MutexGuard, RwLockWriteGuard};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
@@ -49,7 +49,7 @@ impl Driver {
     }
 
     /// Locks the machine for a step that concerns one table, or none.
-    pub(crate) fn lock_for(&self, table: Option<&SharedTable>) -> NodeGuard<'_> {
+    pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeGuard<'_> {
         let node = self.node.lock();
         if table.is_some_and(|table| table.congestion().is_there()) {
             drop(node);
@@ -61,7 +61,7 @@ impl Driver {
     /// Waits for the turn to hand the machine a request to `table`.
     pub(in crate::engine) async fn turn(
         &self,
-        table: &SharedTable,
+        table: &RawTable,
     ) -> tokio::sync::MutexGuard<'_, ()> {
         // A request that waited for its table with the turn would hold up those of all others.
         loop {
@@ -85,7 +85,7 @@ impl Driver {
             _ => None,
         };
         match table.filter(|_| self.holds.are_there()) {
-            Some(table) => self.lock_for(tables.get(table).as_deref()),
+            Some(table) => self.lock_for(tables.get(table).as_ref()),
             None => self.lock(),
         }
     }

@@ -5,9 +5,9 @@ pub(super) mod input;
 
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
-use crate::engine::schedule::give_way;
 use crate::mesh::link::{Link, ReadingEnd};
-use crate::shared::SharedTable;
+use crate::patience::give_way;
+use crate::table::RawTable;
 use backlog::Backlog;
 use input::{Input, LaneError};
 use std::sync::Arc;
@@ -106,7 +106,7 @@ fn excuse(engine: &Arc<Engine>, link: &Link) {
 /// Processes frames of the data lane.
 fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(), LaneError> {
     let began = Instant::now();
-    let mut touched: Vec<Arc<SharedTable>> = Vec::new();
+    let mut touched: Vec<RawTable> = Vec::new();
     let mut answers = false;
     let mut rest = frames;
     // The leader whose ops the peer passes on, and the number of their frames that are left.
@@ -154,7 +154,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
             }
         };
         let Some(table) = taken else { continue };
-        if !touched.iter().any(|known| Arc::ptr_eq(known, &table)) {
+        if !touched.iter().any(|known| known.is_same_table(&table)) {
             touched.push(table);
         }
     }
@@ -179,7 +179,7 @@ fn take_in_ops(
     link: &Arc<Link>,
     origin: Incarnation,
     frames: &[&[u8]],
-) -> Result<Option<Arc<SharedTable>>, LaneError> {
+) -> Result<Option<RawTable>, LaneError> {
     let Some((id, _)) = tombolo_wire::op_key(frames[0]) else { return Ok(None) };
     // The table was dropped here while the ops were on their way.
     let Some(table) = engine.table(id) else { return Ok(None) };
@@ -200,7 +200,7 @@ fn take_in_batch(
     (table, origin): (TableId, Incarnation),
     ops: &[OpRef<'_>],
     frame: &[u8],
-) -> Option<Arc<SharedTable>> {
+) -> Option<RawTable> {
     let table = engine.table(table)?;
     link.counters.ops_in.fetch_add(ops.len() as u64, Relaxed);
     // More records would displace each other from the cache before they are used.
@@ -219,7 +219,7 @@ fn take_in_batch(
 }
 
 /// Requests a sync if ops of this link are missing.
-fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &Arc<SharedTable>, arrival: Arrival) {
+fn arrived(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: Arrival) {
     match arrival {
         Arrival::InOrder => {}
         Arrival::Gap => engine.handle(Event::Gap { from: link.incarnation, table: table.id() }),

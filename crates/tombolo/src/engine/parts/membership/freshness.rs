@@ -4,8 +4,7 @@ use super::Membership;
 use crate::clock::steady;
 use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
-use crate::shared::SharedTable;
-use std::sync::Arc;
+use crate::table::RawTable;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tombolo_core::{Incarnation, MemberState};
@@ -50,7 +49,7 @@ impl Membership {
         &self,
         driver: &Driver,
         links: &Links,
-        tables: &[Arc<SharedTable>],
+        tables: &[RawTable],
     ) -> Freshness {
         self.freshness_read.store(steady().0, Relaxed);
         self.freshness(driver, links, tables)
@@ -61,7 +60,7 @@ impl Membership {
         &self,
         driver: &Driver,
         links: &Links,
-        tables: &[Arc<SharedTable>],
+        tables: &[RawTable],
     ) -> Freshness {
         // Read the peers' answers before the tables. The tables can then only be newer than the age
         // that is reported.

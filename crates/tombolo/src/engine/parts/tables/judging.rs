@@ -6,7 +6,7 @@ use crate::callback::policy::{Verdict, common_expiry};
 use crate::clock::now;
 use crate::engine::parts::callbacks::Callbacks;
 use crate::engine::parts::life::Life;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use tombolo_core::{EntryRef, Resolvable, Resolved, TableId};
 
 /// Largest number of keys whose siblings are resolved in one run.
@@ -43,14 +43,9 @@ impl Tables {
 }
 
 /// Returns true if the policy decides the key. Writes the outcome only if this node `leads`.
-fn decide(
-    callbacks: &Callbacks,
-    table: &SharedTable,
-    resolvable: &Resolvable,
-    leads: bool,
-) -> bool {
+fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &Resolvable, leads: bool) -> bool {
     let write = |resolved: Resolved<'_>| {
-        table.write(|writer| writer.resolve(resolvable, resolved));
+        table.with_writer(|writer| writer.resolve(resolvable, resolved));
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
     let judge = table.judge();

@@ -9,9 +9,9 @@ pub(in crate::engine) mod upkeep;
 use crate::callback::resolve::Functions;
 use crate::clock::steady_moment;
 use crate::memory::Memory;
-use crate::shared::eviction::Caches;
-use crate::shared::lists::Lists;
-use crate::shared::{Common, SharedTable};
+use crate::table::eviction::Caches;
+use crate::table::lists::Lists;
+use crate::table::{Common, RawTable};
 use parking_lot::Mutex;
 use registry::Registry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,33 +59,33 @@ impl Tables {
         }
     }
 
-    pub(crate) fn get(&self, id: TableId) -> Option<Arc<SharedTable>> {
-        self.registry.by_id.pin().get(&id).map(Arc::clone)
+    pub(crate) fn get(&self, id: TableId) -> Option<RawTable> {
+        self.registry.by_id.pin().get(&id).cloned()
     }
 
     /// Returns the table with this name.
-    pub(crate) fn named(&self, name: &str) -> Option<Arc<SharedTable>> {
-        self.registry.by_name.pin().get(name).map(Arc::clone)
+    pub(crate) fn named(&self, name: &str) -> Option<RawTable> {
+        self.registry.by_name.pin().get(name).cloned()
     }
 
     /// Returns all tables that have a name.
-    pub(crate) fn all_named(&self) -> Vec<Arc<SharedTable>> {
-        self.registry.by_name.pin().values().map(Arc::clone).collect()
+    pub(crate) fn all_named(&self) -> Vec<RawTable> {
+        self.registry.by_name.pin().values().cloned().collect()
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<SharedTable>> {
-        self.registry.by_id.pin().values().map(Arc::clone).collect()
+    pub(crate) fn all(&self) -> Vec<RawTable> {
+        self.registry.by_id.pin().values().cloned().collect()
     }
 
     /// Returns the tables with these ids, without those that do not exist.
-    pub(crate) fn with_ids(&self, ids: &[TableId]) -> Vec<Arc<SharedTable>> {
+    pub(crate) fn with_ids(&self, ids: &[TableId]) -> Vec<RawTable> {
         let tables = self.registry.by_id.pin();
-        ids.iter().filter_map(|id| tables.get(id).map(Arc::clone)).collect()
+        ids.iter().filter_map(|id| tables.get(id).cloned()).collect()
     }
 
     /// Returns the tables that count for the freshness of the node. A strict table is never synced,
     /// so its age is not known.
-    pub(crate) fn synced(&self) -> Vec<Arc<SharedTable>> {
+    pub(crate) fn synced(&self) -> Vec<RawTable> {
         self.all().iter().filter(|table| !table.is_strict()).cloned().collect()
     }
 
@@ -165,7 +165,7 @@ impl Tables {
 
     /// Lets the writers that have waited since the last call set their timeouts. Returns their
     /// tables.
-    pub(in crate::engine) fn nudge_awaited(&self) -> Vec<Arc<SharedTable>> {
+    pub(in crate::engine) fn nudge_awaited(&self) -> Vec<RawTable> {
         let tables = self.with_ids(&self.lists.awaited.take());
         tables.iter().for_each(|table| table.acks().nudge());
         tables
@@ -177,7 +177,7 @@ impl Tables {
     }
 
     /// Returns the tables with collections to clean, and empties that list.
-    pub(crate) fn take_collected(&self) -> Vec<Arc<SharedTable>> {
+    pub(crate) fn take_collected(&self) -> Vec<RawTable> {
         self.with_ids(&self.lists.collected.take())
     }
 

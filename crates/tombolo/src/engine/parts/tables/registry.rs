@@ -1,6 +1,6 @@
 //! Registry of a node's tables, for its threads and for the node machine.
 
-use crate::shared::{Common, SharedTable};
+use crate::table::{Common, RawTable};
 use papaya::HashMap;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -14,8 +14,8 @@ use tombolo_store::{ConcurrentStore, Order, Records};
 /// Readers take no lock.
 #[derive(Default)]
 pub(crate) struct Registry {
-    pub(super) by_id: HashMap<TableId, Arc<SharedTable>>,
-    pub(super) by_name: HashMap<String, Arc<SharedTable>>,
+    pub(super) by_id: HashMap<TableId, RawTable>,
+    pub(super) by_name: HashMap<String, RawTable>,
     /// The names that belong to strict tables. Other tables of these names are shadowed.
     taken: Mutex<BTreeSet<String>>,
     /// Cancelled once there has been a strict table.
@@ -23,7 +23,7 @@ pub(crate) struct Registry {
     /// Notified when a strict table is created.
     pub(super) made_strict: Notify,
     /// Dropped tables whose records are still to be freed.
-    pub(super) dropped: Mutex<Vec<Arc<SharedTable>>>,
+    pub(super) dropped: Mutex<Vec<RawTable>>,
 }
 
 /// The node machine's access to the tables.
@@ -39,7 +39,7 @@ pub(crate) struct Host {
 
 impl Host {
     /// Creates a table that has no name yet.
-    fn add(&self, new: NewTable<'_>) -> Arc<SharedTable> {
+    fn add(&self, new: NewTable<'_>) -> RawTable {
         let NewTable { id, declaration, epochs, .. } = new;
         let order = match declaration.kind {
             Kind::Set => Order::Hashed,
@@ -47,28 +47,28 @@ impl Host {
             Kind::OrderedSet | Kind::Bag => Order::Ordered,
         };
         let (store, records) = Records::open(order, self.scan_seed);
-        let table = Table::new(self.me, store, self.limits, declaration, epochs.clone());
-        let shared = SharedTable::new(new, table, records, self.common.clone());
-        let before = self.registry.by_id.pin().insert(id, Arc::clone(&shared)).is_some();
+        let machine = Table::new(self.me, store, self.limits, declaration, epochs.clone());
+        let table = RawTable::new(new, machine, records, self.common.clone());
+        let before = self.registry.by_id.pin().insert(id, table.clone()).is_some();
         assert!(!before, "each table has an id of its own");
-        shared
+        table
     }
 
     /// Lets a table be found by its name.
-    fn name(&self, table: &Arc<SharedTable>) {
-        self.registry.by_name.pin().insert(table.name().to_owned(), Arc::clone(table));
+    fn name(&self, table: &RawTable) {
+        self.registry.by_name.pin().insert(table.name().to_owned(), table.clone());
         if table.is_strict() {
             self.registry.has_strict.cancel();
             self.registry.made_strict.notify_one();
         }
     }
 
-    fn is_named(&self, table: &Arc<SharedTable>) -> bool {
-        self.registry.by_name.pin().get(table.name()).is_some_and(|it| Arc::ptr_eq(it, table))
+    fn is_named(&self, table: &RawTable) -> bool {
+        self.registry.by_name.pin().get(table.name()).is_some_and(|it| it.is_same_table(table))
     }
 
     fn withdraw(&self, id: TableId) {
-        let Some(table) = self.registry.by_id.pin().remove(&id).map(Arc::clone) else { return };
+        let Some(table) = self.registry.by_id.pin().remove(&id).cloned() else { return };
         if self.is_named(&table) {
             self.registry.by_name.pin().remove(table.name());
         }
@@ -81,9 +81,8 @@ impl Host {
 impl Host {
     /// Finds or creates a table of the log, and gives it a declaration. A new one has no name until
     /// [`Host::name_logged`].
-    pub(crate) fn open_logged(&self, new: NewTable<'_>) -> Arc<SharedTable> {
-        let found =
-            self.registry.by_id.pin().get(&new.id).filter(|it| it.is_strict()).map(Arc::clone);
+    pub(crate) fn open_logged(&self, new: NewTable<'_>) -> RawTable {
+        let found = self.registry.by_id.pin().get(&new.id).filter(|it| it.is_strict()).cloned();
         let table = found.unwrap_or_else(|| self.add(new));
         table.adopt(new.declaration, new.epochs.clone());
         if !table.is_writable() {
@@ -94,9 +93,9 @@ impl Host {
     }
 
     /// Withdraws the strict tables that are not among `kept`. Returns the names that they had.
-    pub(crate) fn keep_logged(&self, kept: &[&Arc<SharedTable>]) -> Vec<String> {
+    pub(crate) fn keep_logged(&self, kept: &[&RawTable]) -> Vec<String> {
         let kept: BTreeSet<TableId> = kept.iter().map(|table| table.id()).collect();
-        let all: Vec<_> = self.registry.by_id.pin().values().map(Arc::clone).collect();
+        let all: Vec<_> = self.registry.by_id.pin().values().cloned().collect();
         let mut names = Vec::new();
         for table in all.iter().filter(|it| it.is_strict() && !kept.contains(&it.id())) {
             names.extend(self.is_named(table).then(|| table.name().to_owned()));
@@ -106,7 +105,7 @@ impl Host {
     }
 
     /// Gives strict tables their names. Call [`Host::shadow`] afterwards.
-    pub(crate) fn name_logged(&self, tables: &[&Arc<SharedTable>]) {
+    pub(crate) fn name_logged(&self, tables: &[&RawTable]) {
         tables.iter().filter(|table| !self.is_named(table)).for_each(|table| self.name(table));
     }
 
@@ -154,7 +153,7 @@ impl Tables for Host {
 
     fn evictable(&self, id: TableId) -> u64 {
         let tables = self.registry.by_id.pin();
-        tables.get(&id).map_or(0, |table| table.write(|writer| writer.evictable() as u64))
+        tables.get(&id).map_or(0, |table| table.with_writer(|writer| writer.evictable() as u64))
     }
 
     fn take_stirred(&mut self) -> Vec<TableId> {

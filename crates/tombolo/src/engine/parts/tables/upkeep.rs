@@ -3,9 +3,8 @@
 use super::Tables;
 use crate::engine::parts::life::Life;
 use crate::engine::schedule::Turn;
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{Cursor, Store, Sweep};
 
@@ -19,7 +18,7 @@ const REST: usize = 100;
 /// nothing happens to a table.
 #[derive(Default)]
 pub(in crate::engine) struct Resting {
-    tables: Vec<Arc<SharedTable>>,
+    tables: Vec<RawTable>,
     /// Number of tables for each round.
     share: usize,
 }
@@ -56,9 +55,8 @@ impl Tables {
         if dropped.is_empty() {
             return;
         }
-        let is_in_use = |table: &Arc<SharedTable>| {
-            self.get(table.id()).is_some_and(|it| Arc::ptr_eq(&it, table))
-        };
+        let is_in_use =
+            |table: &RawTable| self.get(table.id()).is_some_and(|it| it.is_same_table(table));
         assert!(!dropped.iter().any(is_in_use), "only tables that nobody can open are wiped");
         // Freeing a large table would hold up the other tasks of this thread.
         life.runtime().spawn_blocking(move || {

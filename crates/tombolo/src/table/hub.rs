@@ -6,7 +6,7 @@
 //! the feed itself until it has caught up.
 
 use super::span::{Index, Span};
-use crate::shared::SharedTable;
+use crate::table::RawTable;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -67,13 +67,8 @@ pub(crate) enum Found {
 impl Hub {
     /// Creates an inbox for the changes in `span`. The watcher must read the feed first, and then
     /// call [`Hub::join`].
-    pub(crate) fn register(
-        &self,
-        table: &Arc<SharedTable>,
-        span: &Span,
-        runtime: &Runtime,
-    ) -> Arc<Inbox> {
-        let head = table.watch();
+    pub(crate) fn register(&self, table: &RawTable, span: &Span, runtime: &Runtime) -> Arc<Inbox> {
+        let head = table.start_feed();
         let inbox = Arc::new(Inbox::default());
         // Start as behind. Otherwise the inbox would deliver new changes before older ones in the
         // feed.
@@ -85,7 +80,7 @@ impl Hub {
             state.running = true;
             state.dispatched = head;
             // The caller may be on a thread without a runtime.
-            runtime.spawn(dispatch(Arc::clone(table)));
+            runtime.spawn(dispatch(table.without_node()));
         }
         inbox
     }
@@ -118,7 +113,7 @@ impl Hub {
     }
 
     /// Hands out some changes. Returns false if there are no more.
-    fn dispatch_some(&self, table: &SharedTable) -> bool {
+    fn dispatch_some(&self, table: &RawTable) -> bool {
         let from = self.state.lock().dispatched;
         // Reading the feed takes the table's lock, so the hub's lock must not be held here.
         let changes = table.changes_since(from, BATCH);
@@ -136,7 +131,7 @@ impl Hub {
                 // The writers were faster: the feed has dropped changes that were not handed out
                 // yet. So every watcher must read the feed itself, and learns there that changes
                 // are missing.
-                let head = table.watch();
+                let head = table.start_feed();
                 let mut state = self.state.lock();
                 wakers.extend(state.index.all().filter_map(|inbox| inbox.fall_behind()));
                 state.dispatched = head;
@@ -150,13 +145,13 @@ impl Hub {
 }
 
 /// Hands out changes until the node ends or the table is dropped.
-async fn dispatch(table: Arc<SharedTable>) {
+async fn dispatch(table: RawTable) {
     loop {
         tokio::select! {
             () = table.changed() => {}
             () = table.access().running().cancelled() => return,
         }
-        while table.hub.dispatch_some(&table) {
+        while table.hub().dispatch_some(&table) {
             tokio::task::yield_now().await;
         }
     }

@@ -1,4 +1,4 @@
-//! The parts of a shared table. Each owns its fields, and none knows the table.
+//! The parts of a table. Each owns its fields, and none knows the table.
 
 pub(crate) mod access;
 pub(crate) mod acks;

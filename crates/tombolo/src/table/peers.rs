@@ -1,13 +1,13 @@
 //! A table and its peers: their ops, and their copies of its writes.
 
-use super::SharedTable;
+use super::RawTable;
 use crate::mesh::link::Link;
 use crate::model::receipt::Receipt;
 use std::sync::Arc;
 use tombolo_core::{Arrival, Incarnation, Message, OpRef};
 use tombolo_wire::DecodeError;
 
-impl SharedTable {
+impl RawTable {
     /// Takes in the `ops` of a batch that came in `frame` from the peer `from`, and passes it on if
     /// that is due. Readers see all of it or nothing.
     pub(crate) fn take_in_batch(
@@ -16,7 +16,7 @@ impl SharedTable {
         ops: &[OpRef<'_>],
         frame: &[u8],
     ) -> Arrival {
-        let mut machine = self.machine.lock();
+        let mut machine = self.state.machine.lock();
         machine.table_mut().set_wall(self.now());
         let (arrival, is_passed) = machine.take_in(from, ops, true);
         if is_passed {
@@ -33,7 +33,7 @@ impl SharedTable {
         (origin, from): (Incarnation, Incarnation),
         frames: &[&[u8]],
     ) -> Result<Arrival, DecodeError> {
-        let mut machine = self.machine.lock();
+        let mut machine = self.state.machine.lock();
         machine.table_mut().set_wall(self.now());
         let mut worst = Arrival::InOrder;
         let mut passed = Vec::new();
@@ -41,7 +41,7 @@ impl SharedTable {
         for frame in frames {
             let (_, op) = tombolo_wire::decode_op(frame, origin, &mut replaces)?;
             if op.entry.mark.outcome {
-                self.declared.judging().yield_to_peer();
+                self.state.declared.judging().yield_to_peer();
             }
             let (arrival, is_passed) = machine.take_in(from, std::slice::from_ref(&op), false);
             passed.extend(is_passed.then_some(*frame));
@@ -59,14 +59,14 @@ impl SharedTable {
     /// Sends this node's ops to `link` from now on. An attachment goes first, and says where they
     /// start.
     pub(crate) fn attach(&self, link: &Arc<Link>) {
-        let mut machine = self.machine.lock();
+        let mut machine = self.state.machine.lock();
         link.send(&Message::Attach { table: self.id(), seq: machine.attach(link) });
     }
 
     /// Resumes the ops on a link whose queue had overflowed and has been written. Tells the peer
     /// where the ops continue, and repeats the last acknowledgement.
     pub(crate) fn resume(&self, link: &Arc<Link>) {
-        let mut machine = self.machine.lock();
+        let mut machine = self.state.machine.lock();
         if machine.table().is_attached(link.incarnation) {
             // The ops in between were dropped with the queue. The peer sees the gap, and asks for a
             // sync.
@@ -85,12 +85,12 @@ impl SharedTable {
 
     /// Returns true if every member is known to have a write (rule 6).
     pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
-        self.machine.lock().table().stable(receipt.origin) >= receipt.seq
+        self.state.machine.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
     /// Returns the names of the linked peers that are known to have a write.
     pub(crate) fn acked_by(&self, receipt: Receipt) -> Arc<[String]> {
-        let machine = self.machine.lock();
+        let machine = self.state.machine.lock();
         let table = machine.table();
         if table.contacts().all(|(peer, _)| table.peer_has(peer, receipt.dot())) {
             return machine.peers().names();
@@ -103,7 +103,7 @@ impl SharedTable {
 
     /// Returns true if every linked peer that writers wait for is known to have a write.
     pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
-        let machine = self.machine.lock();
+        let machine = self.state.machine.lock();
         let table = machine.table();
         let peers = table.contacts().map(|(peer, _)| peer);
         let mut awaited = peers.filter(|peer| table.is_awaited(*peer));
@@ -112,14 +112,14 @@ impl SharedTable {
 
     /// Returns true if some linked peer has not acknowledged all writes of this node.
     pub(crate) fn is_ahead(&self) -> bool {
-        let machine = self.machine.lock();
+        let machine = self.state.machine.lock();
         let written = machine.table().last_written();
         machine.table().contacts().any(|(_, contact)| contact.acked() < written)
     }
 
     /// Returns the names of the linked peers, each with true if the peer is known to have a write.
     pub(crate) fn copies(&self, receipt: Receipt) -> Vec<(String, bool)> {
-        let machine = self.machine.lock();
+        let machine = self.state.machine.lock();
         let table = machine.table();
         let has = |link: &Arc<Link>| table.peer_has(link.incarnation, receipt.dot());
         machine.peers().links().iter().map(|link| (link.peer.name.clone(), has(link))).collect()

@@ -1,6 +1,6 @@
 //! Captures of several tables at one moment, for backups and exports.
 
-use super::SharedTable;
+use super::RawTable;
 use super::parts::lock::BellGuard;
 use super::parts::machine::Machine;
 use crate::clock::now;
@@ -22,23 +22,21 @@ const LEAST_ROOM: usize = 16 << 20;
 ///
 /// This is the only place that holds the locks of several tables, and it never waits long for one
 /// while it holds another.
-pub(crate) fn capture_all<'t>(
-    tables: &[&'t SharedTable],
-) -> Result<(Vec<Capture>, Millis), &'t SharedTable> {
+pub(crate) fn capture_all(tables: &[RawTable]) -> Result<(Vec<Capture>, Millis), &RawTable> {
     let mut machines = Vec::with_capacity(tables.len());
     while let Some(table) = tables.get(machines.len()) {
-        match table.machine.try_lock_for(PATIENCE) {
+        match table.state.machine.try_lock_for(PATIENCE) {
             Some(machine) => machines.push(machine),
             None => {
                 machines.clear();
-                drop(table.machine.lock());
+                drop(table.state.machine.lock());
             }
         }
     }
     if let Some(at) = machines.iter().position(|machine| !machine.table().is_whole()) {
-        return Err(tables[at]);
+        return Err(&tables[at]);
     }
-    let begin = |(table, machine): (&&SharedTable, &mut BellGuard<'_, Machine>)| {
+    let begin = |(table, machine): (&RawTable, &mut BellGuard<'_, Machine>)| {
         let grain = if table.rules().has_collections { Grain::Keys } else { Grain::Records };
         machine.table_mut().store_mut().capture(grain, room(table))
     };
@@ -46,7 +44,7 @@ pub(crate) fn capture_all<'t>(
 }
 
 /// Returns the bytes that a capture may hold: so few that a slow reader does not fill the node.
-fn room(table: &SharedTable) -> usize {
+fn room(table: &RawTable) -> usize {
     let spare = (table.memory().room() / 16).max(LEAST_ROOM);
-    (table.records.bytes() / 4).max(ROOM).min(spare)
+    (table.state.records.bytes() / 4).max(ROOM).min(spare)
 }

@@ -1,10 +1,10 @@
 //! Eviction across the tables of a node, and the uses of keys across the nodes.
 
-use super::SharedTable;
 use super::parts::machine::Machine;
+use super::{RawTable, TableState};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tombolo_core::{Evict, TableId};
 use tombolo_data::{Neighbours, Records, Victim};
@@ -16,13 +16,13 @@ const PATIENCE: Duration = Duration::from_millis(20);
 /// The tables in which this node may evict: they have a policy, and it may write them. The lock is
 /// taken after that of a table.
 #[derive(Default)]
-pub(crate) struct Caches(RwLock<BTreeMap<TableId, Weak<SharedTable>>>);
+pub(crate) struct Caches(RwLock<BTreeMap<TableId, Weak<TableState>>>);
 
 impl Caches {
     /// Evicts about `bytes` bytes, from any of the tables. Returns false if there is no table.
     pub(crate) fn evict(&self, bytes: usize) -> bool {
-        let first = self.0.read().values().find_map(Weak::upgrade);
-        first.inspect(|table| table.write(|writer| writer.evict(bytes))).is_some()
+        let first = self.0.read().values().find_map(RawTable::upgrade);
+        first.inspect(|table| table.with_writer(|writer| writer.evict(bytes))).is_some()
     }
 
     /// Evicts the keys that the write to another table has displaced.
@@ -31,37 +31,40 @@ impl Caches {
         let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();
         displaced.into_iter().for_each(|(id, victim)| victims.entry(id).or_default().push(victim));
         for (id, victims) in victims {
-            let Some(table) = self.0.read().get(&id).and_then(Weak::upgrade) else { continue };
-            let Some(mut machine) = table.machine.try_lock_for(PATIENCE) else { continue };
+            let Some(table) = self.0.read().get(&id).and_then(RawTable::upgrade) else { continue };
+            let Some(mut machine) = table.state.machine.try_lock_for(PATIENCE) else { continue };
             table.write_to(&mut machine, |writer| writer.evict_victims(&victims));
         }
     }
 }
 
-impl Neighbours for SharedTable {
+impl Neighbours for RawTable {
     fn for_each(&self, see: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
-        let caches = self.common.caches.0.read();
-        for table in caches.values().filter_map(Weak::upgrade).filter(|it| it.id() != self.id()) {
-            see(table.id(), table.rules().evict, &table.records);
+        let caches = self.state.common.caches.0.read();
+        for table in caches.values().filter_map(RawTable::upgrade).filter(|it| it.id() != self.id())
+        {
+            see(table.id(), table.rules().evict, &table.state.records);
         }
     }
 }
 
-impl SharedTable {
+impl RawTable {
     /// Enters the table among the [`Caches`], or removes it, if its state has changed so.
     pub(super) fn note_if_cache(&self, machine: &mut Machine) {
         let Some(is_cache) = machine.note_if_cache(self.is_writable()) else { return };
         match is_cache {
-            true => self.common.caches.0.write().insert(self.id(), Weak::clone(&self.itself)),
-            false => self.common.caches.0.write().remove(&self.id()),
+            true => {
+                self.state.common.caches.0.write().insert(self.id(), Arc::downgrade(&self.state))
+            }
+            false => self.state.common.caches.0.write().remove(&self.id()),
         };
     }
 
     /// Tells the peers which keys were used since the last call. Every node counts them, because
     /// any may become the leader. A peer whose lane is busy misses them.
     pub(crate) fn report_uses(&self) {
-        let uses = self.records.take_uses();
-        let links = self.machine.lock().peers().links().to_vec();
+        let uses = self.state.records.take_uses();
+        let links = self.state.machine.lock().peers().links().to_vec();
         for link in links.iter().filter(|link| !uses.is_empty() && link.topics.waiting() == 0) {
             link.topics.push_message(|out| tombolo_wire::encode_used(out, self.id(), &uses));
             link.flush_topics();

@@ -4,7 +4,7 @@ use super::lines::Lines;
 use crate::mesh::link::Link;
 use crate::mesh::packets::Packet;
 use crate::mesh::send_ops;
-use crate::shared::lists::{Entrance, Lists};
+use crate::table::lists::{Entrance, Lists};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::Ops;
 
 /// The core's table with its keyspace, and the links that its ops go to.
-pub(in crate::shared) struct Machine {
+pub(in crate::table) struct Machine {
     table: Table<ConcurrentStore>,
     keyspace: Keyspace,
     peers: Peers,
@@ -33,7 +33,7 @@ pub(in crate::shared) struct Machine {
 }
 
 /// The attached peers of a table. It encodes each op once, and queues it on every link.
-pub(in crate::shared) struct Peers {
+pub(in crate::table) struct Peers {
     table: TableId,
     links: Vec<Arc<Link>>,
     /// The links that get this node's ops: all but those to the followers in other sites.
@@ -61,17 +61,17 @@ impl Outbox for Peers {
 
 impl Peers {
     #[inline]
-    pub(in crate::shared) fn links(&self) -> &[Arc<Link>] {
+    pub(in crate::table) fn links(&self) -> &[Arc<Link>] {
         &self.links
     }
 
-    pub(in crate::shared) fn names(&self) -> Arc<[String]> {
+    pub(in crate::table) fn names(&self) -> Arc<[String]> {
         Arc::clone(&self.names)
     }
 
     /// Returns the sequence number of the last op, if there was any since the last call.
     #[inline]
-    pub(in crate::shared) fn take_last(&mut self) -> Option<u64> {
+    pub(in crate::table) fn take_last(&mut self) -> Option<u64> {
         self.last.take()
     }
 
@@ -84,7 +84,7 @@ impl Peers {
 
 impl Machine {
     /// Creates the machine of the table `id`. It keeps `leads` up to date.
-    pub(in crate::shared) fn new(
+    pub(in crate::table) fn new(
         id: TableId,
         table: Table<ConcurrentStore>,
         records: Reader,
@@ -119,39 +119,39 @@ impl Machine {
     }
 
     #[inline]
-    pub(in crate::shared) fn table(&self) -> &Table<ConcurrentStore> {
+    pub(in crate::table) fn table(&self) -> &Table<ConcurrentStore> {
         &self.table
     }
 
     #[inline]
-    pub(in crate::shared) fn table_mut(&mut self) -> &mut Table<ConcurrentStore> {
+    pub(in crate::table) fn table_mut(&mut self) -> &mut Table<ConcurrentStore> {
         &mut self.table
     }
 
     #[inline]
-    pub(in crate::shared) fn keyspace(&mut self) -> &mut Keyspace {
+    pub(in crate::table) fn keyspace(&mut self) -> &mut Keyspace {
         &mut self.keyspace
     }
 
-    pub(in crate::shared) fn peers(&self) -> &Peers {
+    pub(in crate::table) fn peers(&self) -> &Peers {
         &self.peers
     }
 
     /// Returns what a write needs.
     #[inline]
-    pub(in crate::shared) fn writing(
+    pub(in crate::table) fn writing(
         &mut self,
     ) -> (&mut Table<ConcurrentStore>, &mut Keyspace, &mut Peers) {
         (&mut self.table, &mut self.keyspace, &mut self.peers)
     }
 
     /// Returns the table, and the lines of the clients that wait for its keys.
-    pub(in crate::shared) fn watching(&mut self) -> (&mut Table<ConcurrentStore>, &mut Lines) {
+    pub(in crate::table) fn watching(&mut self) -> (&mut Table<ConcurrentStore>, &mut Lines) {
         (&mut self.table, &mut self.lines)
     }
 
     /// Runs before each release of the lock. Returns true if there are changes for watchers.
-    pub(in crate::shared) fn note_changes(&mut self) -> bool {
+    pub(in crate::table) fn note_changes(&mut self) -> bool {
         if self.leads.load(Ordering::Relaxed) != self.table.leads() {
             self.leads.store(self.table.leads(), Ordering::Release);
         }
@@ -168,14 +168,14 @@ impl Machine {
 
     /// Lists the table for the next upkeep of collections, if it has any, or leases of clients.
     #[inline]
-    pub(in crate::shared) fn list_collections(&self) {
+    pub(in crate::table) fn list_collections(&self) {
         if !self.records.collections().is_empty() || self.table.has_leases() {
             self.collected.enter();
         }
     }
 
     /// Sends the ops to `link` from now on. Returns the sequence number of the last op before.
-    pub(in crate::shared) fn attach(&mut self, link: &Arc<Link>) -> u64 {
+    pub(in crate::table) fn attach(&mut self, link: &Arc<Link>) -> u64 {
         self.peers.change(|links| {
             links.retain(|other| other.incarnation != link.incarnation);
             links.push(Arc::clone(link));
@@ -185,7 +185,7 @@ impl Machine {
     }
 
     /// Makes the ops go to the peers that the core has chosen. A detached one must get no more.
-    pub(in crate::shared) fn follow_peers(&mut self) {
+    pub(in crate::table) fn follow_peers(&mut self) {
         let has_detached = self.peers.links.len() > self.table.contacts().count();
         if has_detached {
             self.peers
@@ -206,7 +206,7 @@ impl Machine {
     /// Takes in the ops of one frame of the peer `from`. Returns true if the frame is to be
     /// [passed on](Machine::pass_on).
     #[inline]
-    pub(in crate::shared) fn take_in(
+    pub(in crate::table) fn take_in(
         &mut self,
         from: Incarnation,
         ops: &[OpRef<'_>],
@@ -222,7 +222,7 @@ impl Machine {
 
     /// Queues frames of ops for the peers that follow the leader through this node. That needs the
     /// lock, so that they stay ahead of this node's next op.
-    pub(in crate::shared) fn pass_on(
+    pub(in crate::table) fn pass_on(
         &self,
         (origin, from): (Incarnation, Incarnation),
         frames: &[&[u8]],
@@ -235,7 +235,7 @@ impl Machine {
     }
 
     /// Checks if this node may evict in the table. Returns the answer if it has changed.
-    pub(in crate::shared) fn note_if_cache(&mut self, is_open: bool) -> Option<bool> {
+    pub(in crate::table) fn note_if_cache(&mut self, is_open: bool) -> Option<bool> {
         let rules = self.keyspace.rules();
         // A joining node may be the only one that is short of memory, and a delete reaches every
         // node.
@@ -247,7 +247,7 @@ impl Machine {
 
     /// Logs the budgets that were exceeded: at the first item, and whenever there are ten times as
     /// many.
-    pub(in crate::shared) fn warn_of_overruns(&mut self, table: &str) {
+    pub(in crate::table) fn warn_of_overruns(&mut self, table: &str) {
         let overruns = self.table.overruns();
         for budget in Budget::ALL {
             let items = overruns.of(budget);
@@ -267,7 +267,7 @@ impl Machine {
     }
 
     /// Does one step of the core's upkeep. Returns true if the current round has more to do.
-    pub(in crate::shared) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: Sweep) -> bool {
+    pub(in crate::table) fn upkeep(&mut self, steady: Millis, now: Millis, sweep: Sweep) -> bool {
         let has_more = self.table.upkeep(steady, now, sweep);
         if has_more {
             return true;

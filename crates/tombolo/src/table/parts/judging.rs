@@ -31,7 +31,7 @@ impl Judging {
     }
 
     /// Notes that a peer writes outcomes.
-    pub(in crate::shared) fn yield_to_peer(&self) {
+    pub(in crate::table) fn yield_to_peer(&self) {
         self.waited.store(0, Relaxed);
     }
 

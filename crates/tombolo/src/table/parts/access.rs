@@ -1,6 +1,7 @@
 //! The conditions under which a table takes a write. Writers check them without its lock.
 
 use super::turnstile::Turnstile;
+use crate::model::error::WriteError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -8,13 +9,24 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tombolo_data::{Order, Rules};
 
-/// The place where a write is executed.
+/// The place where a write is executed; from [`Access::route`].
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::shared) enum Route {
-    /// On the thread of its caller, at once.
-    Here,
+pub(crate) enum Route {
+    /// On the caller's thread, because the write needs no leader.
+    Local,
+    /// On the caller's thread, because this node is the leader and no request is waiting.
+    LocalLeader,
     /// In the sequencer of the leader, which may be this node.
     Leader,
+}
+
+impl Route {
+    /// Fails with [`WriteError::Ordered`] if the write needs a leader. Synchronous methods such as
+    /// `RawTable::insert` fail even on the leader, so that they behave the same on every node.
+    #[inline]
+    pub(crate) fn require_local(self) -> Result<(), WriteError> {
+        if self == Route::Local { Ok(()) } else { Err(WriteError::Ordered) }
+    }
 }
 
 /// The life of a table as its writers see it: it opens, is led, pauses, and is withdrawn.
@@ -36,7 +48,7 @@ pub(crate) struct Access {
 
 impl Access {
     /// Creates the access to a closed table. The machine keeps `leads` up to date.
-    pub(in crate::shared) fn new(leads: Arc<AtomicBool>, node: &CancellationToken) -> Access {
+    pub(in crate::table) fn new(leads: Arc<AtomicBool>, node: &CancellationToken) -> Access {
         Access {
             is_open: false.into(),
             is_withdrawn: false.into(),
@@ -52,11 +64,13 @@ impl Access {
     /// Decides where a write runs that asks for `order`. One that needs the leader runs here only
     /// if this node holds the leases, and no request waits that it would overtake.
     #[inline]
-    pub(in crate::shared) fn route(&self, rules: Rules, order: Order) -> Route {
-        // A paused table has no leader. Its writers learn of the pause here.
-        let may_lead = || self.leads() || !self.turnstile.is_free();
-        let is_here = !rules.needs_leader(order) || may_lead() && !self.is_busy();
-        if is_here { Route::Here } else { Route::Leader }
+    pub(in crate::table) fn route(&self, rules: Rules, order: Order) -> Route {
+        if !rules.needs_leader(order) {
+            return Route::Local;
+        }
+        // A paused table has no leader. Its writers go on to the lock, and find the pause there.
+        let may_lead = self.leads() || !self.turnstile.is_free();
+        if may_lead && !self.is_busy() { Route::LocalLeader } else { Route::Leader }
     }
 
     /// Returns true if this node may execute requests by its leases. The commit checks again.
@@ -76,22 +90,22 @@ impl Access {
     }
 
     #[inline]
-    pub(in crate::shared) fn is_open(&self) -> bool {
+    pub(in crate::table) fn is_open(&self) -> bool {
         self.is_open.load(Acquire)
     }
 
     #[inline]
-    pub(in crate::shared) fn is_withdrawn(&self) -> bool {
+    pub(in crate::table) fn is_withdrawn(&self) -> bool {
         self.is_withdrawn.load(Acquire)
     }
 
-    pub(in crate::shared) fn open(&self) {
+    pub(in crate::table) fn open(&self) {
         assert!(!self.is_withdrawn(), "a table that was withdrawn never works again");
         self.is_open.store(true, Release);
         self.changed.notify_waiters();
     }
 
-    pub(in crate::shared) fn withdraw(&self) {
+    pub(in crate::table) fn withdraw(&self) {
         // In this order, so that a writer that finds the table closed also learns why.
         self.is_withdrawn.store(true, Release);
         self.is_open.store(false, Release);
@@ -114,7 +128,7 @@ impl Access {
     }
 
     #[inline]
-    pub(in crate::shared) fn writes_when_full(&self) -> bool {
+    pub(in crate::table) fn writes_when_full(&self) -> bool {
         self.writes_when_full.load(Relaxed)
     }
 

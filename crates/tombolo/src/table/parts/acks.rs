@@ -2,7 +2,7 @@
 
 use super::unanswered::Unanswered;
 use super::waiters::Waiters;
-use crate::shared::lists::Entrance;
+use crate::table::lists::Entrance;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::task::Waker;
@@ -24,7 +24,7 @@ pub(crate) struct Acks {
 }
 
 impl Acks {
-    pub(in crate::shared) fn new(awaited: Entrance) -> Acks {
+    pub(in crate::table) fn new(awaited: Entrance) -> Acks {
         Acks {
             written: 0.into(),
             acked: 0.into(),
@@ -54,7 +54,7 @@ impl Acks {
 
     /// Notes a write. `is_acked` is true if it waits for no peer.
     #[inline]
-    pub(in crate::shared) fn wrote(&self, seq: u64, is_acked: bool) {
+    pub(in crate::table) fn wrote(&self, seq: u64, is_acked: bool) {
         debug_assert!(seq > self.written(), "sequence numbers grow");
         self.written.store(seq, Release);
         if is_acked {
@@ -63,13 +63,13 @@ impl Acks {
     }
 
     /// Notes how far all peers have acknowledged. Returns true if that has changed.
-    pub(in crate::shared) fn note_acked(&self, acked: u64) -> bool {
+    pub(in crate::table) fn note_acked(&self, acked: u64) -> bool {
         debug_assert!(acked <= self.written(), "only a write can be acknowledged");
         self.acked.swap(acked, AcqRel) != acked
     }
 
     /// Wakes the writers whose wait a step may have ended. The caller holds no lock.
-    pub(in crate::shared) fn release(&self, has_moved: bool) {
+    pub(in crate::table) fn release(&self, has_moved: bool) {
         if has_moved {
             self.for_all.release(self.acked());
         }
@@ -86,7 +86,7 @@ impl Acks {
     /// Returns true if the writer of `seq` is alone: no earlier op is in flight, and no other
     /// writer was released with it.
     #[inline]
-    pub(in crate::shared) fn is_alone(&self, seq: u64) -> bool {
+    pub(in crate::table) fn is_alone(&self, seq: u64) -> bool {
         self.acked() + 1 >= seq && !self.for_all.is_crowd()
     }
 
@@ -94,7 +94,7 @@ impl Acks {
     /// `is_for_all` is true if [`Acks::acked`] alone ends its wait, and `is_timed` if it has set a
     /// timer.
     #[inline]
-    pub(in crate::shared) fn register(
+    pub(in crate::table) fn register(
         &self,
         seq: u64,
         is_for_all: bool,

@@ -10,12 +10,13 @@ use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::model::record::record;
 use crate::table::RawTable;
+use crate::table::write::WriteRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, VersionVector};
-use tombolo_data::{Records, Transaction};
+use tombolo_data::{Order, Records, Transaction};
 use tombolo_platform::timer::sleep;
 use tombolo_store::Kept;
 
@@ -41,7 +42,7 @@ pub(crate) fn remove(
     belongs: impl Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync + 'static,
 ) {
     let cleaner = Cleaner { raw: raw.lend(), belongs: Arc::new(belongs) };
-    let running = raw.shared.access().running().clone();
+    let running = raw.access().running().clone();
     raw.engine().runtime().spawn(running.run_until_cancelled_owned(cleaner.run()));
 }
 
@@ -149,7 +150,7 @@ impl Cleaner {
             let mut plan = planner.plan(engine, self.look());
             let began = Millis(now().0.saturating_sub(engine.life().age()));
             // A clock that is set ahead must not make later writes look older than this process.
-            start = start.min(self.raw.shared.clock_offset().to_table(began));
+            start = start.min(self.raw.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), Old::Before(start));
             let cause = Some(self.cause(&plan, &planner.before, &seen));
             if cause != last_cause || seen != searched && rested <= Instant::now() {
@@ -164,7 +165,7 @@ impl Cleaner {
 
     fn look(&self) -> Look {
         let engine = self.raw.engine();
-        let seen = Arc::new(self.raw.shared.peek(|table| table.seen()));
+        let seen = Arc::new(self.raw.peek(|table| table.seen()));
         Look { seen, presence: presence::of(&engine.driver().lock(), engine.me()) }
     }
 
@@ -177,10 +178,8 @@ impl Cleaner {
         seen: &VersionVector,
     ) -> (Vec<String>, VersionVector) {
         let up = look.presence.iter().filter(|(_, presence)| **presence == Presence::Up);
-        let running: BTreeSet<_> = up
-            .map(|(id, _)| id.incarnation())
-            .chain([self.raw.shared.me(), Incarnation::LOG])
-            .collect();
+        let running: BTreeSet<_> =
+            up.map(|(id, _)| id.incarnation()).chain([self.raw.me(), Incarnation::LOG]).collect();
         let others = seen.iter().filter(|(origin, _)| !running.contains(origin));
         (plan.keys().cloned().collect(), others.collect())
     }
@@ -213,9 +212,9 @@ impl Cleaner {
     fn search(&self, plan: &Plan, cursor: u64) -> (Orphans, u64) {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         let see = &mut |key: &[u8]| keys.push(key.into());
-        let next = self.raw.shared.records().scan_strings(cursor, PAGE, self.raw.shared.now(), see);
+        let next = self.raw.records().scan_strings(cursor, PAGE, self.raw.now(), see);
         let orphans = keys.into_iter().filter_map(|key| {
-            let siblings = self.raw.shared.records().siblings(&key, self.raw.shared.now());
+            let siblings = self.raw.records().siblings(&key, self.raw.now());
             let is_orphan = self.is_orphan(plan, &key, &siblings);
             is_orphan.then(|| (key, dots(&siblings)))
         });
@@ -230,33 +229,34 @@ impl Cleaner {
         if names.is_empty() {
             return false;
         }
-        let shown = match self.raw.shared.records().conflict(stored, self.raw.shared.now()) {
+        let shown = match self.raw.records().conflict(stored, self.raw.now()) {
             // An undecided key stays.
-            Some(all) => self.raw.shared.records().decide(stored, &all).unwrap_or(None),
-            None => self.raw.shared.get(stored).map(|kept| kept.entry().to_entry()),
+            Some(all) => self.raw.records().decide(stored, &all).unwrap_or(None),
+            None => self.raw.get_record(stored).map(|kept| kept.entry().to_entry()),
         };
-        let offset = self.raw.shared.clock_offset();
+        let offset = self.raw.clock_offset();
         let Some(record) = shown.as_ref().and_then(|it| record(&it.as_ref(), offset)) else {
             return false;
         };
         let (key, value) =
             self.raw.object_at(stored, record).unwrap_or((stored.into(), record.value));
         let belongs = || (self.belongs)(&names, &key, value);
-        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.shared.name()), belongs)
+        engine.callbacks().tasks().call("remove_when_down", Some(self.raw.name()), belongs)
             == Ok(true)
     }
 
     /// Deletes the orphans that were not written again since the search.
     async fn delete(&self, orphans: &Arc<Orphans>) -> Result<(), WriteError> {
         let delete = |at: &mut Transaction<'_>| {
-            let table = Arc::clone(&self.raw.shared);
+            let table = self.raw.clone();
             let found = Arc::clone(orphans);
             at.spare(move |key| {
                 found.get(key) != Some(&dots(&table.records().siblings(key, table.now())))
             });
             orphans.keys().try_for_each(|key| at.delete(key).map(drop).map_err(WriteError::from))
         };
-        self.raw.write_with(Ack::Local, LOOK, delete).await.map(drop)
+        let request = WriteRequest::closure(Order::Table, delete);
+        self.raw.submit(request, Ack::Local, LOOK).await.map(drop)
     }
 }
 

@@ -5,7 +5,7 @@ use tombolo_core::Millis;
 
 /// The cluster time, or in a strict table the time of its log. Readers take no lock.
 #[derive(Default)]
-pub(in crate::shared) struct Time {
+pub(in crate::table) struct Time {
     is_logged: bool,
     /// The time of the last entry.
     logged: AtomicU64,
@@ -14,22 +14,22 @@ pub(in crate::shared) struct Time {
 }
 
 impl Time {
-    pub(in crate::shared) fn new(is_logged: bool) -> Time {
+    pub(in crate::table) fn new(is_logged: bool) -> Time {
         Time { is_logged, ..Time::default() }
     }
 
     #[inline]
-    pub(in crate::shared) fn is_logged(&self) -> bool {
+    pub(in crate::table) fn is_logged(&self) -> bool {
         self.is_logged
     }
 
     /// Returns the time of the last entry. `None` if the table goes by the cluster time.
     #[inline]
-    pub(in crate::shared) fn logged(&self) -> Option<Millis> {
+    pub(in crate::table) fn logged(&self) -> Option<Millis> {
         self.is_logged.then(|| Millis(self.logged.load(Acquire)))
     }
 
-    pub(in crate::shared) fn reloads(&self) -> u64 {
+    pub(in crate::table) fn reloads(&self) -> u64 {
         self.reloads.load(Acquire)
     }
 }
@@ -41,12 +41,12 @@ mod log {
 
     impl Time {
         /// Sets the time of the log. The caller holds the table's lock.
-        pub(in crate::shared) fn set(&self, time: Millis) {
+        pub(in crate::table) fn set(&self, time: Millis) {
             assert!(self.is_logged, "only a strict table has a log");
             self.logged.store(time.0, Release);
         }
 
-        pub(in crate::shared) fn note_reload(&self) {
+        pub(in crate::table) fn note_reload(&self) {
             self.reloads.fetch_add(1, Release);
         }
     }

@@ -1,6 +1,6 @@
 //! Waiting for the acknowledgements of a write.
 
-use super::SharedTable;
+use super::RawTable;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use std::future::Future;
 use std::pin::Pin;
@@ -13,38 +13,68 @@ use tombolo_platform::timer::sleep;
 /// in each turn.
 const LOCAL_WORK: usize = 16;
 
-/// Waits until the nodes that `ack` requires have a write. After a timeout the write stays, and the
-/// error names the peers that have it. The timeout is extended while a node is busy.
-pub(crate) async fn acknowledged(
-    table: &SharedTable,
-    receipt: Receipt,
-    ack: Ack,
-    timeout: Duration,
-) -> Result<Acked, AckTimeout> {
-    // A writer that never waits would keep the other tasks of its thread from running: other
-    // writers, and perhaps the node's links. So it yields after eight writes.
-    let work = if ack == Ack::Local { LOCAL_WORK } else { 1 };
-    for _ in 0..work {
-        tokio::task::coop::consume_budget().await;
+impl RawTable {
+    /// Waits until the nodes that `ack` asks for have a write, and all earlier writes of this node
+    /// to the table. A timeout of 200 ms or more may be exceeded by up to 100
+    /// ms, because the clock is only read once the wait has lasted for some time.
+    ///
+    /// # Errors
+    ///
+    /// [`AckTimeout`] if the nodes do not acknowledge the write in time. The write stays, and goes
+    /// on replicating.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn acknowledged(
+        &self,
+        receipt: Receipt,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        // A writer that never waits would keep the other tasks of its thread from running: other
+        // writers, and perhaps the node's links. So it yields after eight writes.
+        let work = if ack == Ack::Local { LOCAL_WORK } else { 1 };
+        for _ in 0..work {
+            tokio::task::coop::consume_budget().await;
+        }
+        // The receipt of a strict table is given only once a majority has the write.
+        if ack == Ack::Local || self.is_strict() {
+            self.mesh().pace().await;
+            return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
+        }
+        if Acknowledged::new(self, receipt, ack, timeout).await {
+            return Ok(Acked { by: self.acked_by(receipt), receipt: Some(receipt) });
+        }
+        let (by, missing): (Vec<_>, Vec<_>) =
+            self.copies(receipt).into_iter().partition(|(_, has)| *has);
+        let names = |peers: Vec<(String, bool)>| peers.into_iter().map(|(name, _)| name).collect();
+        Err(AckTimeout {
+            wanted: ack,
+            by: names(by),
+            missing: names(missing),
+            ended: self.mesh().has_ended(),
+            receipt: Some(receipt),
+        })
     }
-    // The receipt of a strict table is given only once a majority has the write.
-    if ack == Ack::Local || table.is_strict() {
-        table.mesh().pace().await;
-        return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
+
+    /// Waits for the acknowledgements of the last write of a call, if the call wrote anything.
+    pub(crate) async fn all_acknowledged(
+        &self,
+        last: Option<Receipt>,
+        ack: Ack,
+        timeout: Duration,
+    ) -> Result<Acked, AckTimeout> {
+        match last {
+            Some(receipt) => self.acknowledged(receipt, ack, timeout).await,
+            None => Ok(Acked::default()),
+        }
     }
-    if Acknowledged::new(table, receipt, ack, timeout).await {
-        return Ok(Acked { by: table.acked_by(receipt), receipt: Some(receipt) });
+
+    /// Returns the names of the peers that are known to have a write.
+    pub fn acknowledged_by(&self, receipt: Receipt) -> Vec<String> {
+        self.acked_by(receipt).to_vec()
     }
-    let (by, missing): (Vec<_>, Vec<_>) =
-        table.copies(receipt).into_iter().partition(|(_, has)| *has);
-    let names = |peers: Vec<(String, bool)>| peers.into_iter().map(|(name, _)| name).collect();
-    Err(AckTimeout {
-        wanted: ack,
-        by: names(by),
-        missing: names(missing),
-        ended: table.mesh().has_ended(),
-        receipt: Some(receipt),
-    })
 }
 
 /// Timeout below which the timer is set at once.
@@ -53,7 +83,7 @@ const SHORT: Duration = Duration::from_millis(200);
 /// Future that resolves to true once enough nodes have the write. It resolves to false after the
 /// timeout, or if the node has ended before.
 struct Acknowledged<'a> {
-    table: &'a SharedTable,
+    table: &'a RawTable,
     receipt: Receipt,
     ack: Ack,
     polled: bool,
@@ -65,7 +95,7 @@ struct Acknowledged<'a> {
 }
 
 impl<'a> Acknowledged<'a> {
-    fn new(table: &'a SharedTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Self {
+    fn new(table: &'a RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Self {
         Acknowledged { table, receipt, ack, polled: false, timeout, timer: None }
     }
 
@@ -113,7 +143,7 @@ impl Future for Acknowledged<'_> {
             if self.timeout < SHORT {
                 self.set_timer();
             }
-            if self.is_ours() && self.table.acks.is_alone(self.receipt.seq) {
+            if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
                 // No other writer would share the flush.
                 self.table.mesh().flush();
             }
@@ -130,7 +160,7 @@ impl Future for Acknowledged<'_> {
         let is_for_all = self.ack == Ack::All && self.is_ours();
         let is_timed = self.timer.is_some();
         let crowd =
-            self.table.acks.register(self.receipt.seq, is_for_all, context.waker(), is_timed);
+            self.table.state.acks.register(self.receipt.seq, is_for_all, context.waker(), is_timed);
         self.table.mesh().batching().note(crowd);
         // The acknowledgement may have come between the first check and the registration.
         self.outcome().map_or(Poll::Pending, Poll::Ready)

@@ -10,7 +10,7 @@ use tombolo_data::Rules;
 use tombolo_store::Reader;
 
 /// The settings that an alteration changes. Readers take no lock.
-pub(in crate::shared) struct Declared {
+pub(in crate::table) struct Declared {
     declaration: ArcSwap<Declaration>,
     epochs: ArcSwap<Epochs>,
     rules: ArcSwap<Rules>,
@@ -20,7 +20,7 @@ pub(in crate::shared) struct Declared {
 
 impl Declared {
     /// Declares the table of `records`.
-    pub(in crate::shared) fn new(
+    pub(in crate::table) fn new(
         name: &str,
         declaration: &Declaration,
         epochs: &Epochs,
@@ -37,7 +37,7 @@ impl Declared {
     }
 
     /// Adopts an altered declaration. The caller holds the table's lock.
-    pub(in crate::shared) fn alter(
+    pub(in crate::table) fn alter(
         &self,
         name: &str,
         declaration: &Declaration,
@@ -57,29 +57,29 @@ impl Declared {
 
     /// Sets the offset of the table's time. The caller holds the table's lock.
     #[cfg(feature = "strict")]
-    pub(in crate::shared) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
+    pub(in crate::table) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
         self.rules.store(Arc::new(Rules { clock_offset, ..self.rules() }));
     }
 
-    pub(in crate::shared) fn declaration(&self) -> Arc<Declaration> {
+    pub(in crate::table) fn declaration(&self) -> Arc<Declaration> {
         self.declaration.load_full()
     }
 
-    pub(in crate::shared) fn epochs(&self) -> Arc<Epochs> {
+    pub(in crate::table) fn epochs(&self) -> Arc<Epochs> {
         self.epochs.load_full()
     }
 
     #[inline]
-    pub(in crate::shared) fn rules(&self) -> Rules {
+    pub(in crate::table) fn rules(&self) -> Rules {
         **self.rules.load()
     }
 
-    pub(in crate::shared) fn judge(&self) -> Arc<Judge> {
+    pub(in crate::table) fn judge(&self) -> Arc<Judge> {
         self.judge.load_full()
     }
 
     #[inline]
-    pub(in crate::shared) fn judging(&self) -> &Judging {
+    pub(in crate::table) fn judging(&self) -> &Judging {
         &self.judging
     }
 }
@@ -98,6 +98,6 @@ fn connect(
 }
 
 /// Returns the rules that transactions follow in a table with this declaration.
-pub(in crate::shared) fn rules(declaration: &Declaration) -> Rules {
+pub(in crate::table) fn rules(declaration: &Declaration) -> Rules {
     Rules { has_function: has_function(&declaration.policy), ..Rules::of(declaration) }
 }

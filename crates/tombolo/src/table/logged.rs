@@ -1,6 +1,6 @@
 //! The steps of a strict table's log under its lock.
 
-use super::SharedTable;
+use super::RawTable;
 use crate::clock::ClockOffset;
 use tombolo_core::{Cursor, Installed, Millis, RequestId};
 use tombolo_data::{Entry, Misplaced, NewEntry, Position, Records};
@@ -14,26 +14,27 @@ const COPIES: usize = 6;
 /// Bytes that a transaction may write however short the memory is.
 const LEAST_ROOM: usize = 8 << 20;
 
-impl SharedTable {
+impl RawTable {
     /// Sets the milliseconds by which the table's time is ahead of the cluster time. Takes the
     /// table's lock. A transaction that has begun keeps the offset that it began with.
     pub(crate) fn set_clock_offset(&self, millis: i64) {
         assert!(self.is_strict(), "only a strict table has a time of its own");
-        let mut machine = self.machine.lock();
-        self.declared.set_clock_offset(ClockOffset(millis));
+        let mut machine = self.state.machine.lock();
+        self.state.declared.set_clock_offset(ClockOffset(millis));
         machine.keyspace().adopt(self.rules());
     }
 
     /// Returns true if an entry at `time` would make a key expire, or one is still to be freed.
     pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
         let time = time.max(self.now());
-        self.peek(|table| table.has_expired(time)) || !self.records.due(None, time, 1).is_empty()
+        self.peek(|table| table.has_expired(time))
+            || !self.state.records.due(None, time, 1).is_empty()
     }
 
     /// Begins a round at `time`, whose entry is appended to `entry`.
     pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> NewEntry<'_> {
         let room = (self.memory().left_for_clients() / COPIES).max(LEAST_ROOM);
-        self.write(|writer| {
+        self.with_writer(|writer| {
             writer.room = writer.room.min(room);
             writer.begin_entry(time, entry)
         })
@@ -47,15 +48,15 @@ impl SharedTable {
         answered: impl FnMut(RequestId, &[u8], u64),
     ) -> Result<(), Misplaced> {
         self.hold(bytes / WRITE, 0, || {
-            self.write(|writer| {
-                self.time.set(entry.time);
+            self.with_writer(|writer| {
+                self.state.time.set(entry.time);
                 writer.apply(entry, answered)
             })
         })
     }
 
     pub(crate) fn begin_install(&self) -> Installed {
-        self.time.note_reload();
+        self.state.time.note_reload();
         self.peek(|table| table.begin_install())
     }
 
@@ -65,8 +66,8 @@ impl SharedTable {
         while let Some(from) = next {
             next = self.peek(|table| table.uninstall(installed, &from));
         }
-        self.write(|writer| {
-            self.time.set(Millis(position.time));
+        self.with_writer(|writer| {
+            self.state.time.set(Millis(position.time));
             writer.resume_at(position);
         });
     }

@@ -1,0 +1,378 @@
+//! Reads of a table. They use this node's copy, and usually take no lock.
+//!
+//! The store lets readers find one record while a writer changes others, so [`RawTable::get`] and
+//! [`RawTable::read`] never wait. A read of several records must also see one consistent state:
+//! if a transaction moves a value from key `a` to key `b`, no reader may find it under both.
+//! [`RawTable::look`] therefore runs optimistically, checks afterwards that no writer interfered,
+//! and takes the table's lock only after several failed attempts.
+//!
+//! This node's copy may lag behind the leader's. In a strict table, [`RawTable::barrier`] waits
+//! until the copy has all acknowledged writes, which makes the next read linearizable.
+
+use super::oversight::overseen;
+use super::{OPTIMISTIC_RUNS, RawTable};
+use crate::clock::now_and_nanos;
+use crate::model::error::WriteError;
+use crate::model::receipt::Receipt;
+use crate::model::record::{RawRecord, record};
+use std::fmt;
+use std::ops::{ControlFlow, Deref};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tombolo_core::{EntryRef, Kind};
+use tombolo_data::{Aspect, Start, Subject, Text, Transaction, stored};
+use tombolo_store::{Kept, Parts};
+use tracing::Instrument;
+
+/// Number of runs of a long read.
+const LONG_RUNS: usize = 2;
+
+/// Maximum number of collection members that one call of a scan skips.
+const MOST_PASSED: usize = 4_096;
+
+/// A value that outlives the read. It dereferences to its bytes, which its clones share.
+#[derive(Clone)]
+pub struct Value {
+    bytes: Bytes,
+    expires: Option<SystemTime>,
+}
+
+#[derive(Clone)]
+enum Bytes {
+    /// Bytes in the memory of this node's table.
+    Kept(Kept),
+    /// A copy, for example from another node's table.
+    Own(Arc<[u8]>),
+}
+
+impl PartialEq for Value {
+    fn eq(&self, other: &Value) -> bool {
+        (&**self, self.expires) == (&**other, other.expires)
+    }
+}
+
+impl Eq for Value {}
+
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Value").field("bytes", &&**self).field("expires", &self.expires).finish()
+    }
+}
+
+impl Value {
+    pub(crate) fn new(bytes: Arc<[u8]>, expires: Option<SystemTime>) -> Value {
+        Value { bytes: Bytes::Own(bytes), expires }
+    }
+
+    /// Returns the expiry. `None` if the value does not expire.
+    pub fn expires(&self) -> Option<SystemTime> {
+        self.expires
+    }
+}
+
+impl Deref for Value {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match &self.bytes {
+            Bytes::Kept(kept) => kept.entry().value.unwrap_or_default(),
+            Bytes::Own(bytes) => bytes,
+        }
+    }
+}
+
+/// Reads of strings. A counter with increments is a string too (`docs/types.md`).
+impl RawTable {
+    /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
+    /// must not wait, because the table frees no memory meanwhile.
+    pub fn read<R>(&self, key: &[u8], look: impl FnOnce(Option<RawRecord<'_>>) -> R) -> R {
+        self.read_entry(key, |entry| {
+            look(entry.and_then(|entry| record(&entry, self.clock_offset())))
+        })
+    }
+
+    /// Returns the value of `key`. Its bytes are shared with the table, not copied, and stay as
+    /// they are when the key changes. It takes no lock.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::{Declaration, Node};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
+    /// pages.insert(b"/", b"<h1>", None)?;
+    /// let page = pages.get(b"/").ok_or("it was put above")?;
+    /// pages.remove(b"/")?;
+    /// assert_eq!(*page, *b"<h1>");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn get(&self, key: &[u8]) -> Option<Value> {
+        let kept = self.get_record(key)?;
+        let EntryRef { value, expires, .. } = kept.entry();
+        value?;
+        let expires = expires.map(|at| self.clock_offset().shown(at));
+        Some(Value { bytes: Bytes::Kept(kept), expires })
+    }
+
+    /// Returns the receipt of the write that readers see under `key`. It changes with every write,
+    /// also of the same value or of the expiry, and is equal on nodes that show the same write.
+    /// `None` if the key holds no string.
+    pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
+        let dot = self.read_entry(key, |entry| Some(entry?.dot))?;
+        Some(Receipt { origin: dot.origin, seq: dot.seq })
+    }
+
+    /// Prefetches the records of several keys into the processor's caches. Call it before you read
+    /// or write these keys: the program then waits for memory once instead of once for each key.
+    /// Some dozens of keys at a time are best.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::{Declaration, Node};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let pages = node.raw_table_with("pages", Declaration::default()).await?;
+    /// let keys: [&[u8]; 3] = [b"/", b"/a", b"/b"];
+    /// pages.prefetch(keys);
+    /// keys.iter().for_each(|key| pages.read(key, |found| assert!(found.is_none())));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn prefetch<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) {
+        self.records().touch(keys);
+    }
+
+    /// Calls `see` with every record, in no order. A record that exists during the whole call is
+    /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
+    pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {
+        self.records().for_each(self.now(), |key, entry| {
+            show(self, key, entry, &mut see);
+        });
+    }
+
+    /// Continues a scan at `cursor`, or starts one at 0. It calls `see` with `at_least` records or
+    /// a few more, and returns the next cursor, which is 0 at the end. Where most keys are
+    /// tombstones it shows fewer records, even none, so that a call never takes long. A record that
+    /// exists during the whole scan is shown exactly once. Members of collections are left out: see
+    /// [`RawTable::look`].
+    pub fn scan(
+        &self,
+        cursor: u64,
+        at_least: usize,
+        mut see: impl FnMut(&[u8], RawRecord<'_>),
+    ) -> u64 {
+        let mut shown = 0;
+        let mut passed = 0;
+        // The keys of members have no special meaning in tables without collections.
+        let parts = if self.takes_collections() { Parts::Counters } else { Parts::All };
+        self.records().scan_while(cursor, parts, self.now(), |key, entry| {
+            match show(self, key, entry, &mut see) {
+                true => shown += 1,
+                false => passed += 1,
+            }
+            let is_enough = shown >= at_least || passed >= MOST_PASSED;
+            if is_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    }
+
+    /// Calls `look` with the string that readers see under `key`.
+    #[inline]
+    pub(crate) fn read_entry<R>(
+        &self,
+        key: &[u8],
+        look: impl FnOnce(Option<EntryRef<'_>>) -> R,
+    ) -> R {
+        if self.state.records.collections().is_empty() {
+            return self.state.records.read_plain(key, || self.now(), look);
+        }
+        look(self.get_record(key).as_ref().map(Kept::entry))
+    }
+
+    #[inline(never)]
+    pub(crate) fn get_record(&self, key: &[u8]) -> Option<Kept> {
+        if !self.state.records.collections().has(key) {
+            return self.state.records.get(key, || self.now());
+        }
+        let keep = |text: Option<Text<'_>>| Some(Kept::new(key, text?.into()));
+        self.look(|transaction| transaction.string(key, keep)).ok().flatten()
+    }
+
+    /// Passes a scanned record to `see` as [`stored::fold`] does.
+    pub(crate) fn fold(
+        &self,
+        record: &[u8],
+        entry: EntryRef<'_>,
+        see: impl FnOnce(&[u8], EntryRef<'_>),
+    ) {
+        // The objects of a bag are never counters, whatever their keys look like.
+        if self.kind() == Kind::Bag || self.state.records.collections().is_empty() {
+            return see(record, entry);
+        }
+        stored::fold(&self.state.records, record, entry, self.now(), see);
+    }
+}
+
+/// Read-only transactions.
+impl RawTable {
+    /// Calls `look` with a transaction that may only read, and sees this node's copy as it is at
+    /// one moment. It takes no lock. If writers come in between, `look` is called again, at last
+    /// under the table's lock; so it must have no other effects.
+    #[inline]
+    pub fn look<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> R {
+        let batches = self.state.records.batches();
+        let changes = self.state.records.changes();
+        let start = self.reading();
+        let mut transaction = Transaction::new(&self.state.records, start);
+        let result = look(&mut transaction);
+        // A single write changes one record in one step, so it cannot disturb the read of one key.
+        let is_undisturbed = transaction.is_single_read()
+            || changes.is_some() && self.state.records.changes() == changes;
+        if is_undisturbed && batches.is_some() && self.state.records.batches() == batches {
+            return result;
+        }
+        if let Some(result) = (0..OPTIMISTIC_RUNS).find_map(|_| self.look_freely(&mut look)) {
+            return result;
+        }
+        self.peek(|_| {
+            look(&mut Transaction::new(&self.state.records, self.reading().asking(false)))
+        })
+    }
+
+    /// Does the same as [`RawTable::look`], and passes the [barrier](RawTable::barrier) of a strict
+    /// table first. So the read is linearizable there. Other tables are read at once.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] if this node has had no leader for `timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn look_latest<R>(
+        &self,
+        timeout: Duration,
+        mut look: impl FnMut(&mut Transaction<'_>) -> R,
+    ) -> Result<R, WriteError> {
+        loop {
+            let reloads = self.reloads();
+            self.barrier(timeout).await?;
+            let seen = self.look(&mut look);
+            if self.reloads() == reloads {
+                return Ok(seen);
+            }
+        }
+    }
+
+    /// Does the same as [`RawTable::look`], for a `look` that may take long. Call it on a thread
+    /// that may block. It never holds up writers, and its memory counts for the
+    /// [budget of clients](crate::raw::Account): the transaction's meter halts if that is used up.
+    ///
+    /// Returns `None` if writers keep changing what it reads.
+    /// A [call](RawTable::call) to the leader is not disturbed so.
+    pub fn look_long<R>(&self, mut look: impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let mut overseen = |transaction: &mut Transaction<'_>| {
+            transaction.set_meter(overseen(self.memory(), None));
+            look(transaction)
+        };
+        (0..LONG_RUNS).find_map(|_| self.look_freely(&mut overseen))
+    }
+
+    /// Calls `look` once, without the lock. `None` if it has not seen one state of the table.
+    fn look_freely<R>(&self, look: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
+        let time = self.state.time.logged();
+        let mut transaction = Transaction::optimistic(&self.state.records, self.reading());
+        // The records of an entry must not be read at the time of the one before.
+        if self.state.time.logged() != time {
+            return None;
+        }
+        let result = look(&mut transaction);
+        if transaction.saw_one_moment() {
+            return Some(result);
+        }
+        let draft = transaction.finish();
+        self.peek(|_| draft.holds(&self.state.records)).then_some(result)
+    }
+
+    /// Returns the conditions of a transaction that reads the table now.
+    #[inline]
+    fn reading(&self) -> Start {
+        let (now, nanos) = now_and_nanos();
+        let now = self.state.time.logged().unwrap_or(now);
+        // Picking a random member needs no better seed, and most reads need none.
+        Start::reading(self.rules(), now, nanos)
+    }
+}
+
+/// Linearizable reads of strict tables.
+impl RawTable {
+    /// Waits until this node's copy of a strict table has every write that was acknowledged before
+    /// the call, on any node, and the leader's time. A read that follows is linearizable. Costs a
+    /// round trip to the leader, and one from there to a majority. Returns at once for other
+    /// tables.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::NoMajority`] if this node has had no leader for `timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), WriteError> {
+        if self.is_strict() {
+            self.check(0)?;
+            let request = self.node().strict.request(self, None, timeout);
+            Box::pin(request.instrument(tracing::debug_span!("latest", table = self.name())))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the reason why this node does not serve the table, and its copy may be outdated.
+    /// That is [`WriteError::Stopped`] for a node that has ended. A strict table also has an outage
+    /// after some seconds without a leader, without keeping up with it, or with a disk that hangs.
+    pub fn outage(&self) -> Option<WriteError> {
+        if self.engine().life().has_ended() {
+            return Some(WriteError::Stopped);
+        }
+        self.is_strict().then(|| self.node().strict.outage())?.map(WriteError::NoMajority)
+    }
+
+    /// Waits for an [outage](RawTable::outage), and returns it.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call changes nothing.
+    pub async fn next_outage(&self) -> WriteError {
+        let unled = async {
+            if !self.is_strict() {
+                return std::future::pending().await;
+            }
+            WriteError::NoMajority(self.node().strict.next_outage().await)
+        };
+        self.engine().life().unless_ended(unled).await.unwrap_or(WriteError::Stopped)
+    }
+
+    /// Returns the number of times that this node has begun to replace its copy of a strict table,
+    /// by a snapshot or after a fault of its disk. A barrier covers no read after the next time.
+    pub fn reloads(&self) -> u64 {
+        self.state.time.reloads()
+    }
+}
+
+/// Passes a scanned record to `see` if readers see it as a string. Returns false if they do not.
+fn show(
+    table: &RawTable,
+    stored: &[u8],
+    entry: EntryRef<'_>,
+    see: &mut impl FnMut(&[u8], RawRecord<'_>),
+) -> bool {
+    let mut is_shown = false;
+    table.fold(stored, entry, |key, entry| {
+        // The keys of members have no special meaning in tables without collections.
+        is_shown = Subject::of(key).aspect == Aspect::String || !table.rules().has_collections;
+        let shown = record(&entry, table.clock_offset()).filter(|_| is_shown);
+        shown.into_iter().for_each(|record| see(key, record));
+    });
+    is_shown
+}
