@@ -12,7 +12,7 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:
-    test: ["CMD", "/tombolo", "join-progress", "--once"]
+    test: ["CMD", "/tombolo", "status", "--check", "synced"]
     interval: 5s
 
 x-settings: &settings

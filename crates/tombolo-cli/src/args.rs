@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
-use crate::client::{Api, DEFAULT_HTTP, NodeAddress};
+use crate::client::{Api, DEFAULT_HTTP};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
@@ -60,15 +60,11 @@ pub enum Command {
     /// Runs one node until SIGTERM or Ctrl-C.
     // The arguments are boxed, because they are much larger than those of the other commands.
     Serve(Box<ServeArgs>),
-    /// Shows the cluster as one node sees it. Exit status: 0 whole or alone, 1 anything else, too
-    /// few nodes, or a fault of snapshots or strict tables, 2 no answer.
+    /// Shows the nodes, links and tables of the cluster, as one node sees them. Exit status: 0 the
+    /// cluster is healthy (or another --check passes), 1 it is not, 2 the node does not reply.
     Status(AtNode<StatusArgs>),
-    /// Tells if a node answers, with its name and release. Exit status: 0 it does, 2 it does not.
-    Ping(NodeArgs),
     /// Prints the release of this program, and the versions of the protocol that it speaks.
     Version,
-    /// Lists the members of the cluster.
-    Members(NodeArgs),
     /// Lists the tables, with their sizes and declarations.
     Tables(NodeArgs),
     /// Shows the cluster, its links and its busiest tables, live.
@@ -83,8 +79,6 @@ pub enum Command {
     Scan(AtNode<ScanArgs>),
     /// Prints the records of a table, and then every change on any node.
     Watch(AtNode<WatchArgs>),
-    /// Measures how fast a node answers reads and writes.
-    Bench(BenchArgs),
     /// Writes the manual pages and the completions of the shells.
     Manual(ManualArgs),
     /// Starts a cluster on this machine to try Tombolo out.
@@ -100,8 +94,6 @@ pub enum Command {
     TryFunction(LawsArgs),
     /// Compares all tables of all nodes. Exit status: 0 equal, 1 different or unknown, 2 no answer.
     Verify(VerifyArgs),
-    /// Shows the progress of a node's first syncs, until all tables are complete.
-    JoinProgress(AtNode<ProgressArgs>),
     /// Previews the merge of tables that wait for an operator.
     Preview(AtNode<PreviewArgs>),
     /// Merges a table with the islands that it is kept apart from.
@@ -201,6 +193,25 @@ pub struct StatusArgs {
     /// Prints the node's response as JSON.
     #[arg(long)]
     pub json: bool,
+    /// Condition for exit status 0. The output is the same for every condition.
+    #[arg(long, value_name = "CONDITION", value_enum, default_value_t = StatusCheck::Healthy)]
+    pub check: StatusCheck,
+    /// Waits until the condition of --check is met, and shows the progress of syncs meanwhile.
+    /// Exits with 2 if the node does not reply, except with --check alive.
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// A condition that `tombolo status` reports in its exit status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum StatusCheck {
+    /// The node replies.
+    Alive,
+    /// All tables of the node are synced and writable. Other nodes may be down.
+    Synced,
+    /// The cluster state is `whole` or `alone`, all expected nodes are up, and neither snapshots
+    /// nor strict tables have a fault.
+    Healthy,
 }
 
 /// Options of a subcommand that asks one node.
@@ -290,38 +301,6 @@ pub struct WatchArgs {
     #[arg(default_value = "*")]
     pub pattern: String,
     /// Table to watch.
-    #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
-    pub table: String,
-}
-
-/// Options of `tombolo bench`.
-#[derive(Args, Clone, Debug)]
-pub struct BenchArgs {
-    /// The node to measure.
-    #[command(flatten)]
-    pub node: NodeAddress,
-    /// Duration of the load.
-    #[arg(long, value_name = "DURATION", default_value = "10s",
-        value_parser = parse_duration)]
-    pub time: Duration,
-    /// Number of connections.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
-    pub clients: u16,
-    /// Requests that a connection sends at once.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
-    pub pipeline: u16,
-    /// Share of reads, in per cent.
-    #[arg(long, value_name = "PERCENT", default_value_t = 80,
-        value_parser = clap::value_parser!(u8).range(0..=100))]
-    pub reads: u8,
-    /// Number of different keys. They are called tombolo-bench:N, and expire after a minute.
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
-    pub keys: u64,
-    /// Size of a value in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = 100,
-        value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    pub size: u32,
-    /// Table to read and write.
     #[arg(long, value_name = "TABLE", default_value = DEFAULT_TABLE)]
     pub table: String,
 }
@@ -429,14 +408,6 @@ pub struct VerifyArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s",
         value_parser = parse_duration)]
     pub within: Duration,
-}
-
-/// Options of `tombolo join-progress`.
-#[derive(Args, Clone, Debug)]
-pub struct ProgressArgs {
-    /// Shows the progress once. Exit status: 0 if all tables are complete, 1 if not.
-    #[arg(long)]
-    pub once: bool,
 }
 
 /// Options of `tombolo preview`.

@@ -5,7 +5,6 @@
 
 pub mod args;
 pub mod backup;
-pub mod bench;
 pub mod certs;
 pub mod check;
 pub mod client;
@@ -26,6 +25,7 @@ pub mod members;
 pub mod misuse;
 mod progress;
 pub mod recover;
+mod removed;
 pub mod secret;
 pub mod serve;
 pub mod status;
@@ -48,7 +48,11 @@ use misuse::Misuse;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    run(Cli::parse()).unwrap_or_else(|error| exit::report(&error))
+    let result = match Cli::try_parse() {
+        Ok(cli) => run(cli),
+        Err(error) => Err(removed::explain(&error).unwrap_or_else(|| error.exit()).into()),
+    };
+    result.unwrap_or_else(|error| exit::report(&error))
 }
 
 fn run(cli: Cli) -> Exit {
@@ -60,12 +64,10 @@ fn run(cli: Cli) -> Exit {
     match cli.command {
         Command::Serve(args) => serve::run(&args),
         Command::Status(asked) => asked.run(status::run),
-        Command::Ping(args) => status::ping(&Api::new(&args.http)),
         Command::Version => {
             terminal::print_line(Cli::command().render_version().trim_end());
             Ok(ExitCode::SUCCESS)
         }
-        Command::Members(args) => status::members(&Api::new(&args.http)),
         Command::Tables(args) => status::tables(&Api::new(&args.http)),
         Command::Top(args) => top::run(&Api::new(&args.http)),
         Command::Get(asked) => asked.run(data::get),
@@ -73,7 +75,6 @@ fn run(cli: Cli) -> Exit {
         Command::Del(asked) => asked.run(data::del),
         Command::Scan(asked) => asked.run(data::scan),
         Command::Watch(asked) => asked.run(data::watch),
-        Command::Bench(args) => bench::run(&args),
         Command::Manual(args) => manual::run(&args),
         Command::Demo(args) => demo::run(&args),
         Command::Conflicts(asked) => asked.run(conflicts::list),
@@ -81,7 +82,6 @@ fn run(cli: Cli) -> Exit {
         Command::Undo(asked) => asked.run(conflicts::undo),
         Command::TryFunction(args) => laws::run(&args),
         Command::Verify(args) => verify::run(&args),
-        Command::JoinProgress(asked) => asked.run(join::progress),
         Command::Preview(asked) => asked.run(join::preview),
         Command::Approve(asked) => asked.run(join::approve),
         Command::Choose(asked) => asked.run(join::choose),

@@ -1,7 +1,5 @@
-//! `tombolo join-progress`, and the commands for tables that wait to be merged: `preview`,
-//! `approve` and `choose`.
+//! The commands for tables that wait to be merged: `tombolo preview`, `approve` and `choose`.
 
-mod progress;
 mod rehearsal;
 #[cfg(test)]
 mod tests;
@@ -15,8 +13,6 @@ use crate::args::{PreviewArgs, TableArgs};
 use crate::client::{Api, STATUS_WITHIN};
 use crate::exit::Exit;
 use crate::terminal::{print_line, wants_colours};
-
-pub use progress::run as progress;
 
 /// Runs `tombolo preview`.
 pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {

@@ -1,8 +1,6 @@
-use std::time::Duration;
-use tombolo::status::{HeldStatus, PreviewStatus, ProgressStatus, TableStatus};
+use tombolo::status::{HeldStatus, PreviewStatus, TableStatus};
 use tombolo::{Declaration, Merge, Policy, Status};
 
-use super::progress::{is_complete, rows};
 use super::rehearsal::render;
 use crate::fixtures::at;
 
@@ -67,32 +65,4 @@ island
     let none = render(&view, Some("other"), "", false);
     assert!(none.starts_with("no table of n1 is kept apart from a node\n"), "{none}");
     assert!(none.contains("merge=hold") && none.contains("rehearse"), "{none}");
-}
-
-#[test]
-fn the_first_sync_of_a_table_is_shown_with_its_share_and_a_time() {
-    let progress = ProgressStatus {
-        expected: 100_000,
-        received: 41_200,
-        remaining: Some(Duration::from_millis(3_400)),
-        from: vec!["n2".into()],
-        ..Default::default()
-    };
-    let filling = TableStatus { complete: false, progress: Some(progress), ..table("big") };
-    let waiting = TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") };
-    let view = view(vec![waiting, filling, table("a")]);
-    assert!(!is_complete(&view));
-    let expected = [
-        (100, "a        complete, 1,200 records"),
-        (41, "big      41 %, 41,200 of 100,000 records from n2, about 3 s to go"),
-        (0, "waiting  waits for n3"),
-    ];
-    assert_eq!(rows(&view), expected.map(|(share, text)| (share, text.to_owned())));
-}
-
-#[test]
-fn no_table_is_not_complete() {
-    let view = view(vec![]);
-    assert_eq!(rows(&view), [(0, "n1: no table is there yet".to_owned())]);
-    assert!(!is_complete(&view));
 }

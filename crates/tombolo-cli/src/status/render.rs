@@ -116,7 +116,7 @@ pub fn verdict_line(view: &Status, colours: bool) -> Page {
 }
 
 /// Returns warnings for the operator about everything that needs attention.
-fn remarks(view: &Status) -> Vec<String> {
+pub(super) fn remarks(view: &Status) -> Vec<String> {
     let mut lines = Vec::new();
     if !view.missing.is_empty() {
         lines.push(format!("not ready: {}", view.missing.join("; ")));
@@ -301,7 +301,7 @@ fn attention(table: &TableStatus) -> Vec<String> {
     lines
 }
 
-pub(super) fn members(view: &Status) -> Grid<&MemberStatus> {
+fn members(view: &Status) -> Grid<&MemberStatus> {
     let mut members: Vec<&MemberStatus> = view.members.iter().collect();
     // Earlier processes of a name come before later ones.
     members.sort_by_key(|member| (&member.name, member.started));
@@ -428,24 +428,43 @@ fn syncs(view: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
 }
 
 /// The tables by their names.
-pub fn in_order(view: &Status) -> Vec<&TableStatus> {
+pub(super) fn in_order(view: &Status) -> Vec<&TableStatus> {
     let mut tables: Vec<&TableStatus> = view.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
     tables
 }
 
-fn state(table: &TableStatus) -> (String, Tone) {
+/// Returns true if the table is synced with every connected node and accepts writes.
+pub(super) fn is_synced(table: &TableStatus) -> bool {
+    table.complete && table.writable
+}
+
+/// Returns the percentage of the table's records that a sync has delivered.
+pub(super) fn sync_percent(table: &TableStatus) -> u64 {
+    if is_synced(table) {
+        return 100;
+    }
+    let Some(progress) = &table.progress else { return 0 };
+    // The expected number can grow during a sync, so 100 % is reserved for a synced table.
+    let received = progress.received.min(progress.expected);
+    (u128::from(received) * 100 / u128::from(progress.expected.max(1))).min(99) as u64
+}
+
+/// Describes the table's state, for the column STATE and for the progress of `--wait`.
+pub(super) fn state(table: &TableStatus) -> (String, Tone) {
     // Check the states in order of cause: the first that applies explains the later ones.
     if table.conflict.is_some() {
         return ("declared differently elsewhere".to_owned(), Tone::Bad);
     }
     if let Some(progress) = &table.progress
-        && !(table.complete && table.writable)
+        && !is_synced(table)
     {
-        return (how_far(progress), Tone::Busy);
+        return (format!("{} %, {}", sync_percent(table), how_far(progress)), Tone::Busy);
     }
     if !table.writable {
-        return ("not writable yet".to_owned(), Tone::Busy);
+        let peers = table.missing.join(", ");
+        let cause = if peers.is_empty() { peers } else { format!(", waiting for {peers}") };
+        return (format!("not writable yet{cause}"), Tone::Busy);
     }
     if !table.complete {
         return (format!("syncing with {}", table.missing.join(", ")), Tone::Busy);
@@ -460,7 +479,7 @@ fn state(table: &TableStatus) -> (String, Tone) {
 }
 
 /// The records that a first sync has brought, and the time that it still needs.
-pub fn how_far(progress: &ProgressStatus) -> String {
+fn how_far(progress: &ProgressStatus) -> String {
     let received = grouped(progress.received);
     let expected = grouped(progress.expected);
     let rest = match progress.remaining {

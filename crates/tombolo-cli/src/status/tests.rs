@@ -283,7 +283,41 @@ fn the_first_sync_of_a_table_is_shown_with_its_progress() {
         ..Default::default()
     });
     let text = render(&view, false);
-    assert!(text.contains("400 of 1,000 records from n2, about 2 s to go"), "{text}");
+    assert!(text.contains("40 %, 400 of 1,000 records from n2, about 2 s to go"), "{text}");
+}
+
+#[test]
+fn a_wait_shows_the_cluster_state_and_the_progress_of_each_table() {
+    let table = |name: &str| TableStatus { name: name.into(), ..view().tables.remove(0) };
+    let progress = ProgressStatus {
+        expected: 100_000,
+        received: 41_200,
+        remaining: Some(Duration::from_millis(3_400)),
+        from: vec!["n2".into()],
+        ..Default::default()
+    };
+    let syncing = TableStatus { complete: false, progress: Some(progress), ..table("big") };
+    let waiting = TableStatus { writable: false, missing: vec!["n3".into()], ..table("waiting") };
+    let view = Status { tables: vec![waiting, syncing, table("a")], ..view() };
+    let expected = [
+        (100, "a        complete"),
+        (41, "big      41 %, 41,200 of 100,000 records from n2, about 3 s to go"),
+        (0, "waiting  not writable yet, waiting for n3"),
+    ];
+    assert_eq!(wait::table_rows(&view), expected.map(|(percent, text)| (percent, text.to_owned())));
+    assert_eq!(wait::notes(&view), ["split: n1 does not hear n3"]);
+}
+
+#[test]
+fn a_node_is_synced_only_if_it_has_tables_and_all_are_complete_and_writable() {
+    let synced = view().tables.remove(0);
+    let incomplete = TableStatus { complete: false, ..synced.clone() };
+    let unwritable = TableStatus { writable: false, ..synced.clone() };
+    let is_synced = |tables| passes(StatusCheck::Synced, &Status { tables, ..view() });
+    assert!(is_synced(vec![synced.clone()]));
+    assert!(!is_synced(vec![synced.clone(), incomplete]));
+    assert!(!is_synced(vec![synced, unwritable]));
+    assert!(!is_synced(vec![]));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The commands for records: `get`, `set`, `del`, `scan`, `watch`, and `top` and `bench`.
+//! The commands for records: `get`, `set`, `del`, `scan`, `watch` and `top`.
 
 use std::process::Output;
 
@@ -65,20 +65,8 @@ fn a_watch_prints_the_records_and_each_change() {
 }
 
 #[test]
-fn a_load_is_measured_and_leaves_nothing_for_long() {
+fn top_prints_one_frame_without_a_terminal() {
     let node = Node::start("n1", &[]);
     node.wait_until_ready();
-    let mut command = tombolo();
-    command.args(["bench", "--time", "1s", "--clients", "3", "--reads", "50", "--keys", "10"]);
-    let output = command.args(["--resp", &node.resp()]).output().unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success() && text.contains("requests a second"), "{text}");
-    assert!(text.contains("99 %") && text.contains("\nGET ") && text.contains("\nSET "), "{text}");
     assert!(done(&node, &["top"]).contains("default"));
-    let body = node.request("GET", "/api/v1/records?table=default").body;
-    assert!(body.contains("tombolo-bench:") && !body.contains("\"expires\": null"), "{body}");
-    let mut command = tombolo();
-    let refused = command.args(["bench", "--resp", "127.0.0.1:1"]).output().unwrap();
-    assert_eq!(refused.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("--resp address?"));
 }

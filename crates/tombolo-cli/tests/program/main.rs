@@ -23,6 +23,7 @@ mod ready;
 mod revoking;
 mod serve;
 mod snapshots;
+mod status;
 mod tls;
 mod transactions;
 mod typed;

@@ -1,5 +1,5 @@
 //! The operator's commands on a split cluster: conflicts, resolve, undo, verify, preview, approve,
-//! choose, create, alter, join-progress.
+//! choose, create, alter.
 
 use std::time::Duration;
 use tombolo::Status;
@@ -257,29 +257,6 @@ fn verify_reports_equal_only_for_nodes_that_it_compared() {
 }
 
 #[test]
-fn the_first_sync_of_a_table_can_be_watched() {
-    let first = Node::start("n1", &["--sync-rate", "400KB"]);
-    first.wait_until_ready();
-    let value = "x".repeat(1_000);
-    let keys: Vec<String> = (0..1_500).map(|index| format!("key:{index}")).collect();
-    let commands: Vec<[&str; 3]> = keys.iter().map(|key| ["SET", key, &value]).collect();
-    let mut client = Client::connect(&first.resp(), crate::common::PATIENCE).unwrap();
-    for batch in commands.chunks(500) {
-        client.pipeline(batch).unwrap();
-    }
-    let second = Node::start("n2", &["--join", &first.cluster()]);
-    wait_until("an answer", || second.status().is_some());
-    let mut command = tombolo();
-    command.args(["join-progress", "--http", &second.http()]);
-    let mut watch = Process::start(command);
-    assert_eq!(watch.wait().code(), Some(0));
-    let output = watch.output();
-    assert!(output.contains(" of 1,500 records from n1"), "{output}");
-    assert!(output.contains("default  complete, 1,500 records\n"), "{output}");
-    assert!(done(&second, &["join-progress", "--once"]).contains("complete, 1,500 records"));
-}
-
-#[test]
 fn a_cluster_is_not_whole_while_another_node_is_being_filled() {
     let first = Node::start("n1", &["--sync-rate", "64KB"]);
     first.wait_until_ready();
@@ -300,22 +277,15 @@ fn members_and_tables_are_listed_and_a_table_that_hides_needs_no_policy() {
     assert!(created.contains("policy=newest owner_down=hide"), "{created}");
     let tables = done(&node, &["tables"]);
     assert!(tables.starts_with("TABLE") && tables.contains("\npresence "), "{tables}");
-    let members = done(&node, &["members"]);
-    assert!(members.starts_with("MEMBER") && members.contains("\nsolo *"), "{members}");
+    let members = done(&node, &["status"]);
+    assert!(members.contains("\nMEMBER") && members.contains("\nsolo *"), "{members}");
 }
 
 #[test]
-fn ping_and_version_name_the_release() {
-    let mut node = Node::start("solo", &[]);
-    node.wait_until_ready();
+fn version_names_the_release() {
     let release = env!("CARGO_PKG_VERSION");
-    let answer = done(&node, &["ping"]);
-    assert!(answer.starts_with("solo answers") && answer.contains(release), "{answer}");
     let version = tombolo().arg("version").output().unwrap().stdout;
     assert!(version.starts_with(format!("tombolo {release} (protocol ").as_bytes()));
-    node.process.signal(rustix::process::Signal::TERM);
-    node.process.wait();
-    assert_eq!(run(&node, &["ping"]).0, 2);
 }
 
 #[test]
@@ -358,7 +328,7 @@ fn an_unreachable_node_is_reported_with_advice() {
         &["resolve", "t", "k", "--delete"],
         &["undo", "00"],
         &["verify"],
-        &["join-progress"],
+        &["status", "--check", "synced", "--wait"],
         &["preview"],
         &["approve", "t"],
         &["choose", "t"],

@@ -88,8 +88,8 @@ fn commands_reach_a_node_over_tls_and_check_its_certificate() {
     assert_eq!((code, text.trim()), (Some(0), "value"));
     assert_eq!(run(&[&["status"], &at[..]].concat(), folder.path()).0, Some(0));
     assert_eq!(run(&["top", "--http", &http], folder.path()).0, Some(0));
-    let bench = ["bench", "--resp", &node.resp(), "--time", "100ms", "--clients", "2"];
-    assert_eq!(run(&bench, folder.path()).0, Some(0));
+    let export = ["export", &file("dump.rdb"), "--resp", &node.resp()];
+    assert_eq!(run(&export, folder.path()).0, Some(0));
     // The node refuses this file long before all of it is sent.
     std::fs::File::create(file("zeros")).unwrap().set_len(1 << 28).unwrap();
     let (code, text) = run(&["restore", &file("zeros"), "--http", &http], folder.path());
