@@ -34,6 +34,7 @@ pub mod glob;
 mod id;
 mod lease;
 mod list;
+mod liveness;
 mod members;
 mod message;
 mod node;
@@ -67,9 +68,11 @@ pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};
 pub use list::some_of;
-pub use members::{
-    DownCause, Evidence, Known, LATEST_START, Member, MemberState, Members, latest_believed_start,
+pub use liveness::{
+    DownCause, Evidence, LinkFailure, LinkSample, Liveness, LivenessTimeouts, MemberLiveness,
+    MemberState, PeerState, TICK,
 };
+pub use members::{Known, LATEST_START, Member, Members, latest_believed_start};
 pub use message::{
     Ask, AtomicMessage, Begin, Chunk, ChunkKey, Dropped, JoinState, LiveSet, Message, OpRef,
     Purpose, Rest, SyncBody, SyncEnd, part_of,

@@ -1,4 +1,5 @@
-//! The members of the cluster, as told by handshakes, reports and the membership protocol (rule 1).
+//! The members of the cluster, as told by handshakes and gossip (rule 1). Whether a member is
+//! alive is decided by [`Liveness`](crate::Liveness).
 //!
 //! All nodes forget a member that is gone. [`Member::forgotten`] counts how often, and the larger
 //! count wins whenever two nodes compare their lists. A process that learns that it was forgotten
@@ -12,15 +13,11 @@ mod roster;
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
 use crate::time::Millis;
-use crate::word::words;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use former::{Former, Judged};
 pub use known::Known;
-
-/// Number of departed members that are still listed; the most recent ones are kept.
-const LEFT_SHOWN: usize = 16;
 
 /// A member as nodes describe it to each other.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,52 +49,6 @@ impl Member {
         self.forgotten % 2 == 1
     }
 }
-
-/// The state of a member, as this node judges it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum MemberState {
-    /// A link to the member is up, or the membership protocol reports the member as alive.
-    Up,
-    /// The member has no link to this node, and the membership protocol does not report it as
-    /// alive.
-    Down,
-    /// The member said goodbye.
-    Left,
-}
-
-words!(MemberState, "state of a member",
-    MemberState::Up => "up", MemberState::Down => "down", MemberState::Left => "left");
-
-/// Cause of a member being down.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DownCause {
-    /// The member said goodbye.
-    Left,
-    /// The link was lost, and no node hears the member.
-    Silent,
-    /// A newer process of the same name took the member's place.
-    Superseded,
-}
-
-/// The latest evidence on whether a process that is not linked is still running.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub enum Evidence {
-    /// There is no evidence: the process is linked, or never was.
-    None,
-    /// The link timed out: the process may be alive on the other side of a network split.
-    Silence,
-    /// The process closed its connections. The operating system does that when a process ends.
-    Closed,
-    /// Nobody listens at the member's address, or another node does.
-    Refused,
-    /// A process answers at the member's address, but no link comes up.
-    Answered,
-}
-
-words!(Evidence, "kind of evidence",
-    Evidence::None => "none", Evidence::Silence => "silence", Evidence::Closed => "closed",
-    Evidence::Refused => "refused", Evidence::Answered => "answered");
 
 /// The members of the cluster: the newest incarnation of each name.
 ///
@@ -136,9 +87,9 @@ const HEARSAY: usize = 2_000;
 
 impl Members {
     /// Creates a member list that contains only this node.
-    pub fn new(id: NodeId, address: String, now: Millis) -> Members {
+    pub fn new(id: NodeId, address: String) -> Members {
         Members {
-            me: Known::new(Member::unheard(id, address), MemberState::Up, now),
+            me: Known::new(Member::unheard(id, address)),
             others: BTreeMap::new(),
             former: Former::default(),
             superseded: BTreeSet::new(),
@@ -162,7 +113,7 @@ impl Members {
     /// forgotten. They count for nothing in the replication, but their nodes may start again.
     pub fn departed(&self) -> impl Iterator<Item = Known> {
         let departed = self.former.to_tell().filter(|member| member.left && !member.is_forgotten());
-        departed.map(|member| Known::new(member, MemberState::Left, self.me.since))
+        departed.map(Known::new)
     }
 
     /// Version of the member list, which grows with every change that peers must learn.
@@ -197,13 +148,6 @@ impl Members {
         self.predecessor.as_ref()
     }
 
-    /// The processes that are up, this one included.
-    pub fn up(&self) -> BTreeSet<Incarnation> {
-        let all = core::iter::once(&self.me).chain(self.others.values());
-        let up = all.filter(|known| known.state == MemberState::Up);
-        up.map(|known| known.member.id.incarnation()).collect()
-    }
-
     /// The member with this incarnation, unless the incarnation is superseded.
     pub fn find(&self, incarnation: Incarnation) -> Option<&Known> {
         let mut all = core::iter::once(&self.me).chain(self.others.values());
@@ -213,12 +157,6 @@ impl Members {
     /// The member called `name`.
     pub fn named(&self, name: &str) -> Option<&Known> {
         self.others.get(name)
-    }
-
-    /// Returns true if `id` is a member or was one.
-    pub fn knows(&self, id: &NodeId) -> bool {
-        let member = self.others.get(&id.name).is_some_and(|known| known.member.id == *id);
-        member || self.former.find(&id.name).as_ref() == Some(id)
     }
 
     /// Returns true if this node, a member or a former member is called `name`.
@@ -246,27 +184,37 @@ impl Members {
 
     /// Merges another node's report about `member`. Returns true if the report had new information.
     ///
-    /// Others may be wrong about a linked member, so only two facts count: that the member was
-    /// forgotten, which this node refutes, and that it said goodbye, which applies once the link is
-    /// gone.
-    pub fn learn_from_others(&mut self, member: &Member, now: Millis) -> bool {
+    /// Others may be wrong about a linked member. A report that the member was forgotten is refuted
+    /// at once. A goodbye or a newer list of links is deferred until the link is gone.
+    ///
+    /// Such a report must not be discarded, because no node repeats it. Suppose that the link from
+    /// A to C is dead, but has not timed out yet, and that B relays C's new list of links. After
+    /// the timeout, A needs that list to find the paths that lead through C.
+    pub fn learn_from_others(&mut self, member: &Member) -> bool {
         let linked = self.others.get_mut(&member.id.name);
         let linked = linked.filter(|known| known.linked && known.member.id == member.id);
-        let Some(known) = linked else { return self.learn(member, now) };
+        let Some(known) = linked else { return self.learn(member) };
         if member.left {
-            known.keep(&Member { left: true, ..known.member.clone() }, now);
+            known.keep(&Member { left: true, ..known.member.clone() });
+        }
+        if member.links_version > known.member.links_version {
+            known.keep(&Member {
+                linked_to: member.linked_to.clone(),
+                links_version: member.links_version,
+                ..known.member.clone()
+            });
         }
         if member.forgotten <= known.member.forgotten {
             return false;
         }
         let told = Member { forgotten: member.forgotten, ..known.member.clone() };
-        self.learn(&told, now)
+        self.learn(&told)
     }
 
     /// Merges a process's report about itself, or another node's report about a process that is not
     /// linked. Returns true if the report had new information.
-    pub fn learn(&mut self, member: &Member, now: Millis) -> bool {
-        let news = self.is_believed(member, now) && self.learn_of(member, now);
+    pub fn learn(&mut self, member: &Member) -> bool {
+        let news = self.is_believed(member) && self.learn_of(member);
         self.version += u64::from(news);
         news
     }
@@ -279,18 +227,18 @@ impl Members {
     /// Returns false for a reported successor of a linked process: a link is better evidence than
     /// gossip, which may be false. The report is kept until the link is gone, because no node
     /// repeats it. Also returns false if the member list is full.
-    fn is_believed(&mut self, member: &Member, now: Millis) -> bool {
+    fn is_believed(&mut self, member: &Member) -> bool {
         let Some(known) = self.others.get_mut(&member.id.name) else {
             return !self.is_full() || member.id.name == self.me.member.id.name;
         };
         let waits = known.linked && member.id.supersedes(&known.member.id);
         if waits {
-            known.keep(member, now);
+            known.keep(member);
         }
         !waits
     }
 
-    fn learn_of(&mut self, member: &Member, now: Millis) -> bool {
+    fn learn_of(&mut self, member: &Member) -> bool {
         if member.id.name == self.me.member.id.name {
             return self.learn_of_own_name(member);
         }
@@ -310,20 +258,16 @@ impl Members {
             } else {
                 self.superseded.insert(newest.incarnation());
             }
-            // The membership protocol reports only changes, so its last verdict is carried over to
-            // the new entry.
-            let heard = self.former.remove(&member.id.name);
-            self.meet(member, now);
-            self.heard(&member.id, heard && newest == member.id, now);
-            return true;
+            self.former.remove(&member.id.name);
+            return self.meet(member);
         }
         let Some(known) = self.others.get_mut(&member.id.name) else {
-            return self.meet(member, now);
+            return self.meet(member);
         };
         if member.id.supersedes(&known.member.id) {
             self.superseded.extend(known.superseded_by(&member.id));
             self.others.remove(&member.id.name);
-            return self.meet(member, now);
+            return self.meet(member);
         }
         // A stale report still names a superseded process, which this node may not have known.
         if known.member.id.supersedes(&member.id) {
@@ -332,7 +276,7 @@ impl Members {
         if known.member.id != member.id {
             return false;
         }
-        let news = known.update(member, now);
+        let news = known.update(member);
         if known.member.is_forgotten() {
             self.retire(&member.id.name);
         }
@@ -361,13 +305,12 @@ impl Members {
 
     /// Adds an unknown process. Always returns true, because other nodes must learn of the process
     /// too.
-    fn meet(&mut self, member: &Member, now: Millis) -> bool {
+    fn meet(&mut self, member: &Member) -> bool {
         if member.left || member.is_forgotten() {
             self.former.add(member);
             return true;
         }
-        let known = Known::new(member.clone(), MemberState::Down, now);
-        self.others.insert(member.id.name.clone(), known);
+        self.others.insert(member.id.name.clone(), Known::new(member.clone()));
         true
     }
 
@@ -381,133 +324,46 @@ impl Members {
 
     /// Notes that a link to a process came up. The link proves that the process is alive, whatever
     /// others reported.
-    pub fn linked(&mut self, member: &Member, now: Millis) {
+    pub fn linked(&mut self, member: &Member) {
         // The member may be unknown, because a node adds only a limited number of members from
         // reports.
-        self.learn_of(member, now);
+        self.learn_of(member);
         if let Some(returned) = self.former.revive(&member.id) {
             // The larger `forgotten` count wins on every node, so the returning member needs the
             // larger one.
             let member = Member { forgotten: returned.max(member.forgotten), ..member.clone() };
-            self.meet(&member, now);
+            self.meet(&member);
         }
         let id = &member.id;
         // The newest known process of this name may differ from the linked process.
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = true;
-            known.heard = true;
             // Trust the member itself: a goodbye that others reported may be false.
             known.member.left = member.left;
-            known.evidence = Evidence::None;
-            known.become_state(MemberState::Up, now);
+            // A false list of links would hide the member's own lists. A true one may have
+            // overtaken the handshake, so a newer list is deferred until the link is gone.
+            if known.member.links_version > member.links_version {
+                let relayed = known.member.clone();
+                known.keep(&relayed);
+            }
+            known.member.linked_to.clone_from(&member.linked_to);
+            known.member.links_version = member.links_version;
         }
         self.update_my_links();
     }
 
-    /// Notes that the link to `id` went down: `closed` by the peer, or else given up here. The
-    /// membership protocol or a refused connection decides later if the process has ended. Returns
-    /// true if deferred reports, such as that of a successor, changed the member list.
-    pub fn unlinked(&mut self, id: &NodeId, closed: bool, now: Millis) -> bool {
+    /// Notes that the link to `id` went down. Returns true if deferred reports, such as that of a
+    /// successor, changed the member list.
+    pub fn unlinked(&mut self, id: &NodeId) -> bool {
         let mut succeeded = false;
         if let Some(known) = self.others.get_mut(&id.name).filter(|known| known.member.id == *id) {
             known.linked = false;
-            known.fell_silent = !closed;
-            known.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
-            if !known.heard && !known.member.left {
-                known.become_state(MemberState::Down, now);
-            }
             for told in core::mem::take(&mut known.hearsay).into_values() {
-                succeeded |= self.learn_of(&told.member, told.since);
-                self.heard(&told.member.id, told.heard, told.since);
+                succeeded |= self.learn_of(&told.member);
             }
         }
         self.update_my_links();
         succeeded
-    }
-
-    /// Records the evidence from a dial of `address` that did not reach the member expected there.
-    pub fn probed(&mut self, address: &str, evidence: Evidence) {
-        let others = self.others.values_mut();
-        for known in others.filter(|known| !known.linked && known.member.address == address) {
-            known.evidence = evidence;
-        }
-    }
-
-    /// Notes that the node `by` answered at `address`, so no other member listens there any more.
-    pub fn occupied(&mut self, address: &str, by: &NodeId) {
-        let others = self.others.values_mut().filter(|known| known.member.id != *by);
-        for known in others.filter(|known| !known.linked && known.member.address == address) {
-            known.evidence = Evidence::Refused;
-        }
-    }
-
-    /// Records that the membership protocol reports `id` as up or down. A live link overrules
-    /// "down".
-    pub fn heard(&mut self, id: &NodeId, up: bool, now: Millis) {
-        let Some(known) = self.others.get_mut(&id.name) else {
-            self.former.heard(id, up);
-            return;
-        };
-        let Some(known) = known.process(id) else { return };
-        if known.member.left {
-            return;
-        }
-        // Recorded even while the link is up: the protocol reports only changes, and its last
-        // verdict applies once the link is gone.
-        known.heard = up;
-        // A link that is up is better evidence than a suspicion.
-        if up || !known.linked {
-            let state = if up { MemberState::Up } else { MemberState::Down };
-            known.become_state(state, now);
-        }
-    }
-
-    /// Declares members down if their port refuses connections and no live member is linked with
-    /// them, without waiting for the membership protocol. True if the state of any member changed.
-    pub fn judge(&mut self, now: Millis) -> bool {
-        let refused = |known: &Known| known.evidence == Evidence::Refused;
-        // Members that the protocol has declared down need no further evidence.
-        let open = |known: &Known| {
-            let doubtful = refused(known) || known.state == MemberState::Down;
-            known.heard && !known.member.left && doubtful
-        };
-        if !self.others.values().any(open) {
-            return false;
-        }
-        let reached = self.reached();
-        let mut changed = false;
-        for known in self.others.values_mut().filter(|known| open(known)) {
-            // A closed port alone may be a firewall between this node and the member.
-            let ended = refused(known) && !reached.contains(&known.member.id.incarnation());
-            let state = if ended { MemberState::Down } else { MemberState::Up };
-            changed |= known.state != state;
-            known.become_state(state, now);
-        }
-        changed
-    }
-
-    /// Returns true if a process seems to have ended: it said goodbye, is superseded, or its
-    /// port refuses connections and no live member is linked with it.
-    pub fn has_ended(&self, process: Incarnation) -> bool {
-        self.find(process).is_none_or(|known| {
-            let refused = known.evidence == Evidence::Refused;
-            known.member.left || refused && !self.reached().contains(&process)
-        })
-    }
-
-    /// The processes that this node reaches by links, directly or through others.
-    pub fn reached(&self) -> BTreeSet<Incarnation> {
-        let mut reached: BTreeSet<Incarnation> = BTreeSet::new();
-        let mut next: Vec<Incarnation> = self.me.member.linked_to.clone();
-        while let Some(one) = next.pop() {
-            // Links go both ways, so only members that are found for the first time are followed.
-            if reached.insert(one)
-                && let Some(known) = self.find(one)
-            {
-                next.extend(&known.member.linked_to);
-            }
-        }
-        reached
     }
 
     /// Marks this node as having left the cluster.
@@ -516,9 +372,13 @@ impl Members {
         self.version += 1;
     }
 
-    /// Forgets a member that is down, on all nodes. Its writes stay, and `seen` keeps its
-    /// component, because the member may return.
-    pub fn forget(&mut self, name: &str) -> Result<(), AdminError> {
+    /// Forgets a member on all nodes, unless the member `is_up`. Its writes stay, and `seen` keeps
+    /// its component, because the member may return.
+    pub fn forget(
+        &mut self,
+        name: &str,
+        is_up: impl FnOnce(&Member) -> bool,
+    ) -> Result<(), AdminError> {
         if name == self.me.member.id.name {
             return Err(AdminError::OneSelf(name.into()));
         }
@@ -530,33 +390,12 @@ impl Members {
             let known = self.others.keys().take(20).cloned().collect();
             return Err(AdminError::NoMember { name: name.into(), known });
         };
-        if known.state == MemberState::Up {
+        if is_up(&known.member) {
             return Err(AdminError::Up(name.into()));
         }
         known.member.forgotten = known.member.forgotten.saturating_add(1);
         self.retire(name);
         Ok(())
-    }
-
-    /// Forgets members that went down or said goodbye at least `forget_after` milliseconds ago, and
-    /// the oldest departed members beyond the limit. Returns true if any member was forgotten.
-    pub fn forget_old(&mut self, forget_after: u64, now: Millis) -> bool {
-        let gone = self.others.values().filter(|known| known.state != MemberState::Up);
-        let mut old: Vec<(Millis, String, bool)> = gone
-            .filter(|known| !known.linked)
-            .map(|known| (known.since, known.member.id.name.clone(), known.member.left))
-            .collect();
-        let mut left = old.iter().filter(|(.., left)| *left).count();
-        // Sort by time, so that the oldest departed members are forgotten first.
-        old.sort();
-        old.retain(|(since, _, has_left)| {
-            let crowded = *has_left && left > LEFT_SHOWN;
-            left -= usize::from(crowded);
-            crowded || now.since(*since) >= forget_after
-        });
-        // `forget` cannot fail here: each of these members is known and down.
-        old.retain(|(_, name, _)| self.forget(name).is_ok());
-        !old.is_empty()
     }
 
     fn update_my_links(&mut self) {

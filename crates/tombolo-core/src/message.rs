@@ -5,7 +5,7 @@
 //! [`Message::Join`], [`Message::Attach`], ops, [`Message::Ack`], [`Message::Sync`],
 //! [`Message::Apart`], [`Message::Atomic`] and [`Message::Released`]; the *control* lane carries
 //! what must not wait behind them: [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`],
-//! [`Message::AskClock`], [`Message::Clock`] and [`Message::Swim`].
+//! [`Message::AskClock`] and [`Message::Clock`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
 //! after the writes that its asker made before, and a reply after the op; everything else overtakes
@@ -150,8 +150,6 @@ pub enum Message {
         /// The wall clock of the node that answers.
         wall: Millis,
     },
-    /// A packet of the membership protocol, which the core does not read.
-    Swim(Vec<u8>),
 }
 
 impl Message {

@@ -3,8 +3,8 @@
 use crate::judge::RESOLVERS;
 use crate::rng::Rng;
 use tombolo_core::{
-    BeginRule, Consistency, Declaration, Evict, Kind, Limits, Merge, NodeId, OwnerDown, Policy,
-    Settings, Versioned,
+    BeginRule, Consistency, Declaration, Evict, Kind, Limits, LivenessTimeouts, Merge, NodeId,
+    OwnerDown, Policy, Settings, Versioned,
 };
 
 /// Milliseconds that stand for the second of the rules 4 and 16.
@@ -298,6 +298,10 @@ impl Config {
             },
             max_drift: self.max_drift,
             clock_interval: 15,
+            timeouts: LivenessTimeouts {
+                suspicion_timeout: std::time::Duration::from_millis(30),
+                ..LivenessTimeouts::default()
+            },
             ..Settings::new(id, format!("n{slot}:1"))
         }
     }

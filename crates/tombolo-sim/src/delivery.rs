@@ -10,7 +10,9 @@ use crate::sight::Sight;
 use crate::tables::WantedWrite;
 use crate::world::World;
 use std::rc::Rc;
-use tombolo_core::{Answer, Arrival, Dot, Event, Incarnation, Message, OpRef, TableId, Tables};
+use tombolo_core::{
+    Answer, Arrival, Dot, Event, Incarnation, LinkSample, Message, OpRef, TableId, Tables,
+};
 use tombolo_wire::{Frame, decode_frame, frames, split_packet};
 
 /// Effect of one delivered frame.
@@ -61,7 +63,9 @@ impl World {
         let Some(link) = self.network.link_mut(process, peer) else { return };
         let side = link.side(process);
         if std::mem::replace(&mut link.skips[side], is_silent) != is_silent {
-            self.event(process, Event::Silent { peer: self.procs[peer].incarnation, is_silent });
+            let probe_age = if is_silent { u64::MAX } else { 0 };
+            let sample = LinkSample { probe_age, ..LinkSample::default() };
+            self.event(process, Event::LinksSampled(vec![(self.procs[peer].incarnation, sample)]));
         }
     }
 

@@ -4,6 +4,7 @@
 //! A random number decides everything that depends on chance in production: the arrival of a frame,
 //! or the thread that gets a lock first.
 
+use crate::fault::Fault;
 use crate::invariant::{check_begin, check_lost, check_open};
 use crate::network::{Channel, Lane};
 use crate::process::Process;
@@ -13,8 +14,8 @@ use crate::tables::SimTables;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{
-    Declaration, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice, Purpose,
-    SyncBody, TableId,
+    Declaration, DownCause, Effect, Event, Incarnation, Message, Millis, Node, NodeId, Notice,
+    Purpose, SyncBody, TableId,
 };
 
 impl World {
@@ -163,6 +164,8 @@ impl World {
                 Effect::Evict { bytes, .. } => self.evict_for_sync(process, bytes),
                 Effect::Send { to, message } => self.send(process, to, &message),
                 Effect::Attach { table, to } => self.attach(process, table, to),
+                Effect::CloseLink { .. } => unreachable!("no simulated sample shows a failure"),
+                Effect::PathsChanged => {}
                 Effect::Dial { address } => {
                     // A simulated address has the form `n3:1`.
                     let slot = address[1..].split(':').next().and_then(|slot| slot.parse().ok());
@@ -261,6 +264,12 @@ impl World {
                 self.oracle.logs.entry(table).or_default().lost.join(&missing);
                 if let Err(violation) = check_lost(self, process, table, &missing) {
                     self.found.get_or_insert(violation);
+                }
+            }
+            Notice::Down { node, cause: DownCause::Silent } => {
+                let about = &self.procs[self.by_incarnation[&node.incarnation()]];
+                if about.alive {
+                    self.fault(Fault::WrongSuspicion, &[self.procs[process].slot, about.slot]);
                 }
             }
             Notice::Superseded { .. } => self.procs[process].superseded = true,

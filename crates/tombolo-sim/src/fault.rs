@@ -45,8 +45,6 @@ listed! {
     LateDiscovery,
     /// The failure detector declared a running process down.
     WrongSuspicion,
-    /// The failure detector declared a process up.
-    Heard,
     /// A client's write ran between two locked steps of one tick.
     WriteBetween,
     /// A member was down for longer than `forget_after`, and was forgotten.

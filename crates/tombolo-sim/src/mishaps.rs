@@ -42,8 +42,7 @@ impl World {
                     self.discover(process);
                 }
             }
-            11..13 => self.hear(process),
-            13 => {
+            11..14 => {
                 if let Some(peer) = peer.filter(|peer| self.procs[*peer].alive) {
                     self.drop_link(process, peer);
                 }
@@ -117,9 +116,6 @@ impl World {
             cut(self, self.procs[process].slot, self.procs[peer].slot);
             for (end, other) in [(process, peer), (peer, process)] {
                 self.drop_link(end, other);
-                let id = self.procs[other].id.clone();
-                let address = format!("n{}:1", self.procs[other].slot);
-                self.event(end, Event::Heard { id, address, up: false });
             }
         }
     }
@@ -145,26 +141,10 @@ impl World {
                 self.set_silent(peer, process, true);
                 // In half of these cases the sender takes the delay for a pause of its own.
                 if until.is_multiple_of(2) {
-                    self.event(process, Event::Woken);
+                    self.event(process, Event::Woken { paused: until - self.now });
                 }
             }
         }
-    }
-
-    /// Simulates the failure detector: reports a random process as up or down, truthfully or not.
-    fn hear(&mut self, process: usize) {
-        // Include processes that ended long ago, because reports may be late.
-        let about = self.rng.below(self.procs.len());
-        if about == process {
-            return;
-        }
-        let up = self.procs[about].alive && self.rng.chance(60);
-        let wrong = self.procs[about].alive && !up;
-        let fault = if wrong { Fault::WrongSuspicion } else { Fault::Heard };
-        self.fault(fault, &[self.procs[process].slot, self.procs[about].slot]);
-        let id = self.procs[about].id.clone();
-        let address = format!("n{}:1", self.procs[about].slot);
-        self.event(process, Event::Heard { id, address, up });
     }
 
     fn end_or_restart(&mut self) {

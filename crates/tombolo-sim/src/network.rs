@@ -31,8 +31,7 @@ impl Lane {
             | Message::Report { .. }
             | Message::Sync { body: tombolo_core::SyncBody::Offer, .. }
             | Message::AskClock { .. }
-            | Message::Clock { .. }
-            | Message::Swim(_) => Lane::Control,
+            | Message::Clock { .. } => Lane::Control,
             // Requests for atomic operations keep their place among the ops.
             message if message.goes_with_ops() => Lane::Ops,
             _ => Lane::Messages,

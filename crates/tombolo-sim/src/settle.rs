@@ -7,7 +7,7 @@ use crate::process::Process;
 use crate::sight::Sight;
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
-use tombolo_core::{Event, MemberState, Policy};
+use tombolo_core::Policy;
 
 /// Number of rounds, each of ten milliseconds, in which the cluster must settle. It is several
 /// times the sum of the longest pauses between dials, reports and syncs.
@@ -74,8 +74,6 @@ impl World {
         let mut quiet = 0;
         for round in 1..=ROUNDS {
             self.round()?;
-            // A real failure detector also corrects its mistakes eventually.
-            self.hear_all();
             self.forget_dropped();
             if round % PATIENCE == 0 {
                 self.decide_all();
@@ -118,28 +116,6 @@ impl World {
         };
         if self.procs.iter().any(noted) {
             self.sight(Sight::Noted);
-        }
-    }
-
-    /// Tells every process which others are up and down, as a correct failure detector would.
-    fn hear_all(&mut self) {
-        for process in self.alive() {
-            for about in 0..self.procs.len() {
-                let id = self.procs[about].id.clone();
-                let known = self.procs[process].node.members().named(&id.name);
-                let known = known.filter(|known| known.member.id == id).map(|known| known.state);
-                let up = self.procs[about].alive;
-                // At the end the failure detector is right about every process.
-                let wrong = match known {
-                    Some(MemberState::Up) => !up,
-                    Some(MemberState::Down) => up,
-                    _ => false,
-                };
-                if wrong {
-                    let address = format!("n{}:1", self.procs[about].slot);
-                    self.event(process, Event::Heard { id, address, up });
-                }
-            }
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) struct Summary {
 
 impl Summary {
     pub(crate) fn of(node: &Node<SimTables>, table: TableId, applied: usize) -> Option<Summary> {
-        let up = node.tables().hides(table).then(|| node.members().up());
+        let up = node.tables().hides(table).then(|| node.liveness().up());
         node.tables().look(table, |t| Summary {
             seen: t.seen(),
             counts: (

@@ -82,6 +82,7 @@ invariants! {
     Convergence = "C, convergence",
     SameView = "the same view",
     SameMembers = "all nodes know the same members",
+    RunningMembersUp = "exactly the running members are up",
     PeersAwaitedAgain = "peers are waited for again",
     CatchingUpEnds = "catching up ends",
     RestartedStateExisted = "a restarted cluster has a state that existed",

@@ -27,7 +27,6 @@ const ACK: u8 = 4;
 const SYNC: u8 = 5;
 const REPORT: u8 = 6;
 const MEMBERS: u8 = 7;
-const SWIM: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 const APART: u8 = 11;
@@ -222,8 +221,6 @@ fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
             asked: Millis(reader.rename("clock").u64("asked")?),
             wall: Millis(reader.u64("wall")?),
         },
-        // The membership protocol validates the payload itself.
-        SWIM => Message::Swim(reader.remainder().to_vec()),
         other => return Err(reader.unknown("kind", other)),
     })
 }
@@ -277,8 +274,6 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
             write::u64(out, asked.0);
             write::u64(out, wall.0);
         }),
-        // The SWIM library encodes its packets itself.
-        Message::Swim(packet) => framed(out, SWIM, |out| out.extend_from_slice(packet)),
     }
 }
 

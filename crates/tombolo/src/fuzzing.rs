@@ -6,18 +6,13 @@ use crate::codec::{decode_value, encode_value, key};
 use crate::mesh::handshake::{self, Local, TIME_LIMIT};
 use crate::node::Node;
 use crate::snapshot::{Content, Reader, Writer, message};
-use crate::swim::{Output, Settings, Swim};
 use std::sync::LazyLock;
-use std::time::Duration;
 use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::{Builder, Runtime};
 use tombolo_core::{
     BTreeStore, Declaration, Epochs, Incarnation, Limits, Message, Millis, NodeId, Table,
 };
 use tombolo_wire::hello::{Lane, MAGIC, Secret};
-
-/// Number of steps that two nodes gossip for.
-const ROUNDS: usize = 24;
 
 /// Reads `bytes` as a snapshot and as a backup, with and without a valid container around them.
 pub fn file(bytes: &[u8]) {
@@ -148,44 +143,4 @@ async fn said(mut input: &[u8]) -> (DuplexStream, DuplexStream) {
     }
     _ = far.shutdown().await;
     (far, near)
-}
-
-/// Lets a node gossip with another whose packets are changed: each three bytes of `input` are a
-/// position and a value. The input itself is a packet, too.
-pub fn gossip(input: &[u8]) {
-    let swim = |name: &str, seed| {
-        let id = NodeId { name: name.to_owned(), started: 1 };
-        (Swim::new(&id, name, Settings::default(), seed), id)
-    };
-    let (mut here, here_id) = swim("here", 1);
-    let (mut there, there_id) = swim("there", 2);
-    // First feed the raw input, then real packets in which some bytes are changed.
-    _ = here.received(input);
-    _ = here.announce_to(&there_id, "there");
-    _ = there.announce_to(&here_id, "here");
-    let mut changes = input.chunks_exact(3);
-    for _ in 0..ROUNDS {
-        for output in there.outputs().collect::<Vec<_>>() {
-            match output {
-                Output::Send { mut data, .. } => {
-                    if let Some([low, high, value]) = changes.next()
-                        && let Some(byte) =
-                            data.get_mut(usize::from(*low) + 256 * usize::from(*high))
-                    {
-                        *byte = *value;
-                    }
-                    _ = here.received(&data);
-                }
-                Output::Timer { token, .. } => _ = there.timer(token, Duration::ZERO),
-                Output::Heard { .. } => {}
-            }
-        }
-        for output in here.outputs().collect::<Vec<_>>() {
-            match output {
-                Output::Send { data, .. } => _ = there.received(&data),
-                Output::Timer { token, .. } => _ = here.timer(token, Duration::ZERO),
-                Output::Heard { .. } => {}
-            }
-        }
-    }
 }

@@ -117,7 +117,6 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         ("late", Lane::Control, made_up(1, u64::MAX)),
         ("later", Lane::Control, made_up(1, u64::MAX / 2)),
         ("far", Lane::Data, message(Message::Attach { table: TableId::of("t"), seq: u64::MAX })),
-        ("gossip", Lane::Control, message(Message::Swim(vec![0xff; 40]))),
         (
             "names",
             Lane::Data,
@@ -142,7 +141,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
-    assert_eq!(a.status().members.len(), 2 + 9, "nobody was made up");
+    assert_eq!(a.status().members.len(), 2 + 8, "nobody was made up");
     let receipt = table.insert(b"key", b"value", None).unwrap();
     let acked = table.acknowledged(receipt, Ack::All, Duration::from_secs(10)).await.unwrap();
     assert_eq!(*acked.by, ["b"]);

@@ -29,7 +29,6 @@ mod snapshot;
 mod strays;
 #[cfg_attr(not(feature = "strict"), path = "strict/absent.rs")]
 mod strict;
-mod swim;
 mod table;
 mod test_cluster;
 mod topics;

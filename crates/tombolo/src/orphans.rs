@@ -5,7 +5,7 @@
 
 use crate::clock::now;
 use crate::engine::Engine;
-use crate::engine::parts::membership::presence::{self, LOOK, Presence};
+use crate::engine::parts::membership::presence::{self, LOOK};
 use crate::model::error::WriteError;
 use crate::model::receipt::Ack;
 use crate::model::record::record;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, VersionVector};
+use tombolo_core::{Dot, EntryRef, Incarnation, Millis, NodeId, PeerState, VersionVector};
 use tombolo_data::{Order, Records, Transaction};
 use tombolo_platform::timer::sleep;
 use tombolo_store::Kept;
@@ -50,7 +50,7 @@ pub(crate) fn remove(
 #[derive(Default)]
 struct Look {
     seen: Arc<VersionVector>,
-    presence: BTreeMap<NodeId, Presence>,
+    presence: BTreeMap<NodeId, PeerState>,
 }
 
 /// The writes that cannot be meant for a running process of one name.
@@ -98,16 +98,16 @@ impl Planner {
     /// the writes of a new process may arrive before the news of it.
     fn plan(&mut self, engine: &Engine, look: Look) -> Plan {
         let mut plan = Plan::new();
-        self.doubts.retain(|id, _| look.presence.get(id).is_some_and(|it| *it != Presence::Up));
+        self.doubts.retain(|id, _| look.presence.get(id).is_some_and(|it| !it.is_up()));
         for (id, before) in &self.before.presence {
             let seen = Arc::clone(&self.before.seen);
             let old = match (before, look.presence.get(id)) {
                 (_, None) => look.presence.keys().find(|next| next.supersedes(id)).map(|next| {
                     Old::Replaced { seen, ended: id.incarnation(), by: next.incarnation() }
                 }),
-                (Presence::Up, _) | (_, Some(Presence::Up)) => None,
-                (_, Some(Presence::Ended)) => Some(Old::Seen(seen)),
-                (_, Some(Presence::Silent)) => {
+                (before, Some(now)) if before.is_up() || now.is_up() => None,
+                (_, Some(PeerState::Ended)) => Some(Old::Seen(seen)),
+                (_, Some(_)) => {
                     let doubt = self.doubts.entry(id.clone()).or_default();
                     *doubt = if is_majority(engine) { doubt.saturating_sub(1) } else { HEALING };
                     (*doubt == 0).then_some(Old::Seen(seen))
@@ -120,14 +120,11 @@ impl Planner {
     }
 }
 
-/// Returns true if this node reaches most members, or half of them with the lowest name.
+/// Returns true if this node is linked with a majority of the members.
 fn is_majority(engine: &Engine) -> bool {
-    let others = engine.driver().other_members();
-    let (near, far): (Vec<_>, Vec<_>) =
-        others.iter().partition(|(id, _)| engine.mesh().link(*id).is_some());
-    let lowest = near.iter().map(|(_, name)| &name[..]).fold(&engine.me().name[..], Ord::min);
-    let has_lowest = far.iter().all(|(_, name)| lowest < &name[..]);
-    (near.len() + 1, has_lowest) > (far.len(), false)
+    // A node that has stopped no longer tells its failure detector that links end.
+    !engine.mesh().has_ended()
+        && engine.driver().lock().liveness().is_linked_with_majority(&engine.me().name)
 }
 
 /// The clean-up of one table.
@@ -177,7 +174,7 @@ impl Cleaner {
         look: &Look,
         seen: &VersionVector,
     ) -> (Vec<String>, VersionVector) {
-        let up = look.presence.iter().filter(|(_, presence)| **presence == Presence::Up);
+        let up = look.presence.iter().filter(|(_, presence)| presence.is_up());
         let running: BTreeSet<_> =
             up.map(|(id, _)| id.incarnation()).chain([self.raw.me(), Incarnation::LOG]).collect();
         let others = seen.iter().filter(|(origin, _)| !running.contains(origin));

@@ -9,7 +9,7 @@ const FOLDER: &str = "crates/tombolo/src/";
 const TEST: &str = "crates/tombolo/tests/cluster/executors.rs";
 
 /// Beginnings of the paths whose timers and tasks run only on the node's runtime.
-const OF_THE_NODE: [&str; 13] = [
+const OF_THE_NODE: [&str; 12] = [
     "callback/",
     "engine/",
     "fuzzing.rs",
@@ -21,7 +21,6 @@ const OF_THE_NODE: [&str; 13] = [
     "snapshot/mod.rs",
     "strict/duties.rs",
     "strict/log.rs",
-    "swim/",
     "upkeep.rs",
 ];
 

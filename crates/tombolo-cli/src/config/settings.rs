@@ -198,7 +198,7 @@ settings! {
     /// Time without any input after which a link is closed; at least twice --ping-interval.
     "silence-timeout" silence_timeout: Duration = DURATION, default "3s";
 
-    /// Time in which an unreachable member can object before it counts as down.
+    /// Time for which a member that no node can reach still counts as up.
     "suspicion-timeout" suspicion_timeout: Duration = DURATION, default "2400ms";
 
     /// Bytes per second that this node sends in syncs, to fill or update other nodes' tables

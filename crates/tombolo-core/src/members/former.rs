@@ -29,9 +29,6 @@ struct End {
     started: u64,
     left: bool,
     forgotten: u32,
-    /// True while the membership protocol reports the process as alive, so that it may still come
-    /// back.
-    heard: bool,
     /// The position of this entry in the order of announcements.
     told: u64,
 }
@@ -66,7 +63,6 @@ impl Former {
             started: member.id.started,
             left: member.left,
             forgotten: member.forgotten,
-            heard: false,
             told: 0,
         };
         self.remove(&member.id.name);
@@ -79,18 +75,10 @@ impl Former {
         }
     }
 
-    /// Removes the entry of a name. Returns true if the membership protocol reports the process as
-    /// alive.
-    pub(super) fn remove(&mut self, name: &str) -> bool {
-        let Some(end) = self.ends.remove(name) else { return false };
-        self.order.remove(&end.told);
-        end.heard
-    }
-
-    /// Records that the membership protocol reports the process `id` as up or down.
-    pub(super) fn heard(&mut self, id: &NodeId, up: bool) {
-        if let Some(end) = self.ends.get_mut(&id.name).filter(|end| end.started == id.started) {
-            end.heard = up;
+    /// Removes the entry of a name.
+    pub(super) fn remove(&mut self, name: &str) {
+        if let Some(end) = self.ends.remove(name) {
+            self.order.remove(&end.told);
         }
     }
 

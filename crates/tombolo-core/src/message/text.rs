@@ -21,8 +21,7 @@ impl Message {
             | Message::Released
             | Message::Members(_)
             | Message::AskClock { .. }
-            | Message::Clock { .. }
-            | Message::Swim(_) => None,
+            | Message::Clock { .. } => None,
         }
     }
 }
@@ -57,7 +56,6 @@ impl fmt::Display for Message {
             Message::Released => f.write_str("my requests do not need you any more"),
             Message::AskClock { .. } => f.write_str("which time does your wall clock show?"),
             Message::Clock { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),
-            Message::Swim(packet) => write!(f, "membership protocol, {} bytes", packet.len()),
         }
     }
 }

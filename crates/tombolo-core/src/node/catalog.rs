@@ -4,6 +4,7 @@ use super::host::{NewTable, Tables};
 use crate::declaration::{Declaration, Epochs, OwnerDown};
 use crate::error::{DeclarationMismatch, MOST_DROPPED};
 use crate::id::{Incarnation, TableId};
+use crate::liveness::Liveness;
 use crate::members::Members;
 use crate::message::{Dropped, Message};
 use crate::roster::Roster;
@@ -247,9 +248,9 @@ impl<T: Tables> Catalog<T> {
     }
 
     /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
-    pub(super) fn show_owners(&self, id: TableId, members: &Members) {
+    pub(super) fn show_owners(&self, id: TableId, members: &Members, liveness: &Liveness) {
         let hides = self[id].declaration.owner_down == OwnerDown::Hide;
-        let up = hides.then(|| members.up());
+        let up = hides.then(|| liveness.up());
         self.with(id, |table| {
             table.set_owners(up);
             if hides {

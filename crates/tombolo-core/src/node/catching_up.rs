@@ -5,6 +5,7 @@ use super::event::Notice;
 use super::host::Tables;
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
+use crate::liveness::Liveness;
 use crate::members::{Known, Members};
 use crate::message::Message;
 use crate::store::Store;
@@ -37,7 +38,7 @@ pub(super) fn tick(
         let is_gateway = machine.leads() && machine.has_far_peers();
         machine.end_waits(now, if is_gateway { calm } else { calm / 4 });
         machine.end_catching_up(now, calm, |machine, dot| {
-            may_arrive(&cx.members, machine, dot, &is_short)
+            may_arrive(&cx.members, &cx.liveness, machine, dot, &is_short)
         })
     });
     if let Some(missing) = missing.filter(|missing| !missing.is_empty()) {
@@ -49,14 +50,15 @@ pub(super) fn tick(
 /// Returns true if a process that may be running has the write `dot`, or cannot be asked.
 fn may_arrive<S: Store>(
     members: &Members,
+    liveness: &Liveness,
     table: &Table<S>,
     dot: Dot,
     is_short: impl Fn(Incarnation) -> bool,
 ) -> bool {
     members.others().any(|known: &Known| {
         let member = known.member.id.incarnation();
-        !members.has_ended(member)
+        !liveness.has_ended(member)
             && !is_short(member)
-            && (!known.linked || table.peer_has(member, dot))
+            && (!liveness.is_linked(&known.member.id) || table.peer_has(member, dot))
     })
 }

@@ -8,10 +8,11 @@ use super::host::Tables;
 use super::join::Join;
 use super::links::{Link, Links};
 use super::settings::Settings;
-use super::steady::Paths;
 use crate::declaration::{Declaration, Epochs};
+use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId, TableId};
-use crate::members::{MemberState, Members};
+use crate::liveness::{FlapDamping, LinkSample, Liveness, MemberState};
+use crate::members::Members;
 use crate::message::Message;
 use crate::sync::Aim;
 use crate::time::Millis;
@@ -23,7 +24,7 @@ pub(super) struct Context<T> {
     pub(super) settings: Settings,
     pub(super) members: Members,
     pub(super) links: Links,
-    pub(super) paths: Paths,
+    pub(super) liveness: Liveness,
     pub(super) clocks: Clocks,
     pub(super) join: Join,
     pub(super) catalog: Catalog<T>,
@@ -33,10 +34,12 @@ pub(super) struct Context<T> {
 
 impl<T: Tables> Context<T> {
     pub(super) fn new(settings: Settings, host: T, now: Millis) -> Context<T> {
+        let damping =
+            FlapDamping { redial: settings.redial.0, stable_after: settings.steady_after };
         Context {
-            members: Members::new(settings.id.clone(), settings.address.clone(), now),
+            members: Members::new(settings.id.clone(), settings.address.clone()),
             links: Links::default(),
-            paths: Paths::new(settings.redial.0, settings.steady_after),
+            liveness: Liveness::new(settings.id.incarnation(), settings.timeouts, damping, now),
             clocks: Clocks::new(&settings, now),
             join: Join::new(now),
             catalog: Catalog::new(host),
@@ -64,7 +67,7 @@ impl<T: Tables> Context<T> {
     pub(super) fn joined_peers(&self) -> impl Iterator<Item = &NodeId> {
         let stays = |peer: &&NodeId| {
             let known = self.members.named(&peer.name).filter(|known| known.member.id == **peer);
-            known.is_none_or(|known| known.state != MemberState::Left)
+            known.is_none_or(|known| !known.member.left)
         };
         let joined = self.links.iter().filter(|(_, link)| link.has_joined());
         joined.map(|(_, link)| &link.peer).filter(stays)
@@ -91,11 +94,8 @@ impl<T: Tables> Context<T> {
     pub(super) fn link(&mut self, now: Millis, peer: NodeId, site: &str) {
         let to = peer.incarnation();
         let is_far = site != self.settings.site;
-        let is_doubted = self.paths.linked(&peer, now);
         self.links.add(now, peer, is_far);
-        if is_doubted || is_far {
-            self.spread_doubts();
-        }
+        self.spread_doubts();
         self.join.forget(to);
         let dropped = self.catalog.dropped();
         if !dropped.is_empty() {
@@ -106,28 +106,46 @@ impl<T: Tables> Context<T> {
         self.clocks.linked(now, to, &mut self.effects);
     }
 
-    /// Removes a link. Returns false if there was none.
-    pub(super) fn unlink(&mut self, now: Millis, peer: &NodeId) -> bool {
-        let was_silent = self.links.silent().any(|silent| silent == peer.incarnation());
+    /// Removes a link, which the peer has `closed` or this node has dropped. Returns false if there
+    /// was none.
+    pub(super) fn unlink(&mut self, now: Millis, peer: &NodeId, closed: bool) -> bool {
         let was_up = self.links.remove(now, peer.incarnation());
         if was_up {
             self.join.forget(peer.incarnation());
             self.clocks.unlinked(peer.incarnation());
-            self.paths.unlinked(peer, now, was_silent);
+            self.liveness.link_down(peer.incarnation(), closed, now);
             self.spread_doubts();
             self.wake_all();
         }
         was_up
     }
 
-    /// The peers that no writer waits for: their links keep breaking, or they are silent.
-    fn doubted(&self) -> BTreeSet<Incarnation> {
-        self.paths.skipped().chain(self.links.silent()).collect()
+    /// Passes measurements of links to the failure detector, and acts on its decisions.
+    pub(super) fn on_links_sampled(&mut self, now: Millis, samples: &[(Incarnation, LinkSample)]) {
+        let skipped = self.liveness.skipped_by_writers();
+        for (peer, sample) in samples {
+            if let Some(failure) = self.liveness.link_sampled(*peer, sample, now) {
+                self.effects.push(Effect::CloseLink { peer: *peer, failure });
+            }
+        }
+        if skipped != self.liveness.skipped_by_writers() {
+            self.spread_doubts();
+        }
+    }
+
+    /// Forgets a member on all nodes, unless it is up.
+    pub(super) fn forget_member(&mut self, name: &str) -> Result<(), AdminError> {
+        self.members.forget(name, |member| self.liveness.report(member).state == MemberState::Up)
+    }
+
+    /// Tells a table with `owner_down=hide` which owners are up, and which are superseded.
+    pub(super) fn show_owners(&self, id: TableId) {
+        self.catalog.show_owners(id, &self.members, &self.liveness);
     }
 
     /// Tells all tables which peers no writer waits for.
     pub(super) fn spread_doubts(&self) {
-        let doubted = self.doubted();
+        let doubted = self.liveness.skipped_by_writers();
         self.catalog.ids().for_each(|id| self.tell_unawaited(id, doubted.clone()));
     }
 
@@ -148,8 +166,8 @@ impl<T: Tables> Context<T> {
         epochs: &Epochs,
     ) -> TableId {
         let id = self.catalog.add(now, name, declaration, epochs, self.join.has_joined());
-        self.tell_unawaited(id, self.doubted());
-        self.catalog.show_owners(id, &self.members);
+        self.tell_unawaited(id, self.liveness.skipped_by_writers());
+        self.show_owners(id);
         self.declare_to_all(id);
         self.attention.wake(id);
         id
@@ -161,13 +179,13 @@ impl<T: Tables> Context<T> {
     pub(super) fn adopt(&mut self, table: TableId, declaration: &Declaration, epochs: &Epochs) {
         self.wake(table);
         self.catalog.alter(table, declaration, epochs);
-        self.tell_unawaited(table, self.doubted());
+        self.tell_unawaited(table, self.liveness.skipped_by_writers());
         // Before `Adopt`: a peer must know an epoch before it gets an op of that epoch.
         self.declare_to_all(table);
         let epochs = epochs.clone();
         self.effects.push(Effect::Adopt { table, declaration: declaration.clone(), epochs });
         self.effects.notify(Notice::Altered { table, declaration: declaration.clone() });
-        self.catalog.show_owners(table, &self.members);
+        self.show_owners(table);
     }
 
     pub(super) fn declare_to_all(&mut self, id: TableId) {

@@ -6,7 +6,8 @@ use crate::clock::VersionVector;
 use crate::declaration::{Declaration, DeclarationError, Epochs};
 use crate::error::DeclarationMismatch;
 use crate::id::{Incarnation, NodeId, TableId};
-use crate::members::{DownCause, Member};
+use crate::liveness::{DownCause, LinkFailure, LinkSample};
+use crate::members::Member;
 use crate::message::Message;
 use crate::sync::{ExclusiveWrite, SyncReport};
 use crate::time::Millis;
@@ -45,31 +46,20 @@ pub enum Event {
         /// The peer.
         from: Incarnation,
     },
-    /// A linked peer has stopped answering, or is heard again. No writer waits for a silent peer
-    /// (rule 13). The silence ends with the link.
-    Silent {
-        /// The peer.
-        peer: Incarnation,
-        /// False if the peer is heard again.
-        is_silent: bool,
+    /// The driver has measured the links to these peers, for [`Liveness`](crate::Liveness).
+    LinksSampled(Vec<(Incarnation, LinkSample)>),
+    /// This process was suspended or blocked until now. Links that ended meanwhile say nothing
+    /// about the network or the peers.
+    Woken {
+        /// Length of the pause, in milliseconds.
+        paused: u64,
     },
-    /// This process has paused. Links that end now say nothing about the network.
-    Woken,
     /// A table received ops after a gap in their sequence numbers.
     Gap {
         /// The origin of the ops.
         from: Incarnation,
         /// The table.
         table: TableId,
-    },
-    /// The membership protocol reports a process as up or down.
-    Heard {
-        /// The process that the report is about.
-        id: NodeId,
-        /// The address at which the process can be dialled.
-        address: String,
-        /// True if the process is up.
-        up: bool,
     },
     /// Discovery found these addresses, which replace the earlier ones.
     Discovered {
@@ -220,6 +210,15 @@ pub enum Effect {
         /// The address to dial, as `HOST:PORT`.
         address: String,
     },
+    /// Close the link to `peer`, and report its end with [`Event::Unlinked`].
+    CloseLink {
+        /// The peer.
+        peer: Incarnation,
+        /// The reason for closing the link.
+        failure: LinkFailure,
+    },
+    /// The [paths](crate::Liveness::paths) to the peers have changed.
+    PathsChanged,
     /// The table accepts writes from now on.
     Writable {
         /// The table.

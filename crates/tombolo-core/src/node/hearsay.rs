@@ -43,8 +43,8 @@ impl Hearsay {
         for member in members.iter().filter(|member| member.id.started <= latest) {
             let is_new = cx.members.named(&member.id.name).is_none();
             changed |= match member.id.incarnation() == from {
-                true => cx.members.learn(member, now),
-                false => cx.members.learn_from_others(member, now),
+                true => cx.members.learn(member),
+                false => cx.members.learn_from_others(member),
             };
             // Nobody is expected at the address of a former member.
             match cx.members.named(&member.id.name) {
@@ -67,11 +67,12 @@ impl Hearsay {
     fn end_flood(&mut self, cx: &mut Context<impl Tables>, from: Incarnation) -> bool {
         let heard = self.0.get_mut(&from).filter(|heard| heard.turned_down.len() > FLOOD);
         let Some((heard, link)) = heard.zip(cx.links.get(from)) else { return false };
+        let peer = link.peer.clone();
         for name in core::mem::take(heard).introduced {
             // This fails for a member that is up, which therefore is no invention.
-            let _ = cx.members.forget(&name);
+            let _ = cx.forget_member(&name);
         }
-        cx.effects.notify(Notice::Flood { peer: link.peer.clone() });
+        cx.effects.notify(Notice::Flood { peer });
         true
     }
 

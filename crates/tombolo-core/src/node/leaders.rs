@@ -13,7 +13,7 @@ use crate::clock::Dot;
 use crate::declaration::Evict;
 use crate::id::{Incarnation, TableId};
 use crate::lease::{Duty, Relay};
-use crate::members::Members;
+use crate::liveness::Liveness;
 use crate::message::{AtomicMessage, Message};
 use crate::route::Standing;
 use crate::sync::Aim;
@@ -47,7 +47,7 @@ struct Led {
 struct Facts<'a, T> {
     host: &'a T,
     table: TableId,
-    members: &'a Members,
+    liveness: &'a Liveness,
 }
 
 impl<T: Tables> Witness for Facts<'_, T> {
@@ -56,7 +56,7 @@ impl<T: Tables> Witness for Facts<'_, T> {
     }
 
     fn has_ended(&self, process: Incarnation) -> bool {
-        self.members.has_ended(process)
+        self.liveness.has_ended(process)
     }
 }
 
@@ -242,7 +242,7 @@ impl Leaders {
         let Led { leadership, requests, .. } = &self.tables[&table];
         // Routes change when a peer is trusted again.
         let trusts_all = || {
-            let doubted = cx.paths.doubted();
+            let doubted = cx.liveness.flapping();
             replication[table].peers().all(|peer| !doubted.contains(&peer))
         };
         requests.is_empty()
@@ -342,7 +342,7 @@ impl Led {
             let reply = AtomicMessage::Reply { id, attempt, reply };
             return self.send_back(id.origin, reply, &mut cx.effects);
         }
-        let facts = Facts { host: cx.catalog.host(), table: self.table, members: &cx.members };
+        let facts = Facts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.on_reply(now, (id, attempt), reply, &facts, &mut cx.effects);
     }
 
@@ -381,7 +381,7 @@ impl Led {
             self.leadership.part_from_leader(|it| is_far(it) && replicated.has_peer(it));
         }
         let peers = &self.strangers.known().iter().copied().filter(|it| !is_far(*it)).collect();
-        let doubted = &cx.paths.doubted();
+        let doubted = &cx.liveness.flapping();
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
         if self.leadership.choose(&Surroundings { me: &cx.settings.id, standing, peers, doubted }) {
@@ -393,7 +393,7 @@ impl Led {
         if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
             self.requests.on_echo(now, following.serial, following.lease);
         }
-        let facts = Facts { host: cx.catalog.host(), table: self.table, members: &cx.members };
+        let facts = Facts { host: cx.catalog.host(), table: self.table, liveness: &cx.liveness };
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 

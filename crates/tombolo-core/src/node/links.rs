@@ -19,17 +19,11 @@ pub(super) struct Link {
     is_leaving: bool,
     /// True once the peer has released this node, which is leaving.
     has_released: bool,
-    /// True while the peer does not answer, so that no writer waits for it.
-    is_silent: bool,
 }
 
 impl Link {
     pub(super) fn has_joined(&self) -> bool {
         self.join == Some(JoinState::Joined)
-    }
-
-    pub(super) fn is_silent(&self) -> bool {
-        self.is_silent
     }
 }
 
@@ -43,15 +37,8 @@ pub(super) struct Links {
 
 impl Links {
     pub(super) fn add(&mut self, now: Millis, peer: NodeId, is_far: bool) {
-        let link = Link {
-            peer,
-            since: now,
-            is_far,
-            join: None,
-            is_leaving: false,
-            has_released: false,
-            is_silent: false,
-        };
+        let link =
+            Link { peer, since: now, is_far, join: None, is_leaving: false, has_released: false };
         self.up.insert(link.peer.incarnation(), link);
     }
 
@@ -66,15 +53,6 @@ impl Links {
 
     pub(super) fn set_join(&mut self, peer: Incarnation, state: JoinState) {
         self.up.entry(peer).and_modify(|link| link.join = Some(state));
-    }
-
-    pub(super) fn set_silent(&mut self, peer: Incarnation, is_silent: bool) {
-        self.up.entry(peer).and_modify(|link| link.is_silent = is_silent);
-    }
-
-    /// The peers that do not answer.
-    pub(super) fn silent(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.iter().filter(|(_, link)| link.is_silent).map(|(peer, _)| peer)
     }
 
     pub(super) fn is_far(&self, peer: Incarnation) -> bool {

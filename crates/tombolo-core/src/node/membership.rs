@@ -10,9 +10,9 @@ use super::replication::Replication;
 use super::settings::Settings;
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
-use crate::members::{DownCause, Evidence, Member, MemberState};
+use crate::liveness::{DownCause, Evidence, MemberState, StateChange};
+use crate::members::Member;
 use crate::time::Millis;
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -22,8 +22,6 @@ pub(super) struct Membership {
     dials: Dials,
     hearsay: Hearsay,
     gossip: Gossip,
-    /// The last known state of each member, to notice changes.
-    states: BTreeMap<NodeId, MemberState>,
 }
 
 impl Membership {
@@ -33,7 +31,6 @@ impl Membership {
                 .reconnecting(settings.reconnect),
             hearsay: Hearsay::default(),
             gossip: Gossip::default(),
-            states: BTreeMap::new(),
         }
     }
 
@@ -65,15 +62,21 @@ impl Membership {
         address: &str,
         met: Met,
     ) {
-        match &met {
-            Met::Node(peer) => cx.members.occupied(address, peer),
-            Met::Process => cx.members.probed(address, Evidence::Answered),
-            Met::Closed | Met::Stranger => cx.members.probed(address, Evidence::Refused),
-            Met::Silence => {}
-        }
-        // Packets may be lost on the way, so silence proves nothing.
-        if met != Met::Silence {
-            self.judge(cx, replication, now);
+        let evidence = match &met {
+            // Another node at the address shows that the member listens there no more.
+            Met::Node(_) | Met::Closed | Met::Stranger => Some(Evidence::Refused),
+            Met::Process => Some(Evidence::Answered),
+            // Packets may be lost on the way, so silence proves nothing.
+            Met::Silence => None,
+        };
+        if let Some(evidence) = evidence {
+            for member in cx.members.others().map(|known| &known.member) {
+                let has_answered = matches!(&met, Met::Node(peer) if *peer == member.id);
+                if member.address == address && !has_answered {
+                    cx.liveness.dialled(member.id.incarnation(), evidence);
+                }
+            }
+            self.advance(cx, replication, now);
         }
         let linked = matches!(&met, Met::Node(peer) if cx.links.get(peer.incarnation()).is_some());
         self.dials.ended(address, met, linked, now);
@@ -89,7 +92,7 @@ impl Membership {
         members: &[Member],
     ) {
         if self.hearsay.learn(cx, &mut self.dials, now, from, members) {
-            self.members_changed(cx, replication);
+            self.members_changed(cx, replication, now);
         }
     }
 
@@ -104,71 +107,49 @@ impl Membership {
     ) {
         self.learn(cx, replication, now, peer.incarnation(), members);
         let itself = members.iter().find(|member| member.id == *peer).cloned();
-        cx.members
-            .linked(&itself.unwrap_or_else(|| Member::unheard(peer.clone(), String::new())), now);
-        self.members_changed(cx, replication);
+        cx.members.linked(&itself.unwrap_or_else(|| Member::unheard(peer.clone(), String::new())));
+        cx.liveness.link_up(peer, now);
+        self.members_changed(cx, replication, now);
         self.dials.linked(peer);
         self.hearsay.forget(peer.incarnation());
         self.gossip.linked(peer.incarnation());
     }
 
-    /// Handles the end of a link, which the peer has `closed` or this node has given up.
+    /// Handles the end of a link.
     pub(super) fn on_unlinked(
         &mut self,
         cx: &mut Context<impl Tables>,
         replication: &mut Replication,
         now: Millis,
         peer: &NodeId,
-        closed: bool,
     ) {
         self.hearsay.forget(peer.incarnation());
         self.gossip.unlinked(peer.incarnation());
-        if cx.members.unlinked(peer, closed, now)
+        if cx.members.unlinked(peer)
             && let Some(successor) = cx.members.named(&peer.name)
         {
             self.dials.member(&successor.member, now);
-            self.members_changed(cx, replication);
+            self.members_changed(cx, replication, now);
+        } else {
+            self.update_liveness(cx, now);
         }
-        self.states_changed(cx);
         self.dials.unlinked(peer, now);
     }
 
-    /// Takes in that the membership protocol finds the process `id` up or down.
-    pub(super) fn on_heard(
-        &mut self,
-        cx: &mut Context<impl Tables>,
-        replication: &mut Replication,
-        now: Millis,
-        (id, address): (NodeId, String),
-        up: bool,
-    ) {
-        // The membership protocol may hear of a process before any peer tells of it.
-        if !cx.members.knows(&id) {
-            self.learn(
-                cx,
-                replication,
-                now,
-                Incarnation::NOBODY,
-                &[Member::unheard(id.clone(), address)],
-            );
-        }
-        cx.members.heard(&id, up, now);
-        self.states_changed(cx);
-    }
-
-    /// Declares members down if their port refuses connections, and forgets those that have been
-    /// down for long enough.
-    pub(super) fn judge(
+    /// Applies the timeouts of the failure detector, and forgets the members that have been down
+    /// for long enough.
+    pub(super) fn advance(
         &mut self,
         cx: &mut Context<impl Tables>,
         replication: &mut Replication,
         now: Millis,
     ) {
-        if cx.members.judge(now) {
-            self.states_changed(cx);
-        }
-        if cx.members.forget_old(cx.settings.forget_after, now) {
-            self.members_changed(cx, replication);
+        let changes = cx.liveness.advance(now);
+        self.announce(cx, changes);
+        let mut due = cx.liveness.due_to_forget(cx.settings.forget_after, now);
+        due.retain(|name| cx.forget_member(name).is_ok());
+        if !due.is_empty() {
+            self.members_changed(cx, replication, now);
         }
     }
 
@@ -179,8 +160,10 @@ impl Membership {
         replication: &mut Replication,
         name: &str,
     ) -> Result<(), AdminError> {
-        cx.members.forget(name)?;
-        self.members_changed(cx, replication);
+        cx.forget_member(name)?;
+        // Operator commands carry no time. The time of the last round of reports is recent enough.
+        let now = cx.attention.last_round();
+        self.members_changed(cx, replication, now);
         self.tell(cx);
         Ok(())
     }
@@ -199,7 +182,12 @@ impl Membership {
     }
 
     /// Makes stability wait for the present members.
-    fn members_changed(&mut self, cx: &mut Context<impl Tables>, replication: &mut Replication) {
+    fn members_changed(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        replication: &mut Replication,
+        now: Millis,
+    ) {
         cx.wake_all();
         let awaited = cx.members.awaited();
         cx.clocks.keep(&awaited);
@@ -207,48 +195,46 @@ impl Membership {
         if cx.catalog.set_members(&awaited) {
             replication.keep_members(&awaited);
         }
-        self.states_changed(cx);
+        self.update_liveness(cx, now);
+    }
+
+    /// Passes the members and their lists of links to the failure detector.
+    fn update_liveness(&mut self, cx: &mut Context<impl Tables>, now: Millis) {
+        let changes = cx.liveness.update(cx.members.others().map(|known| &known.member), now);
+        self.announce(cx, changes);
+        // This effect follows the notices, so that the driver still has the path to a member when
+        // it learns that the member has left.
+        if cx.liveness.take_paths_changed() {
+            cx.effects.push(Effect::PathsChanged);
+        }
     }
 
     /// Tells the operator and the tables of members that went up or down.
-    fn states_changed(&mut self, cx: &mut Context<impl Tables>) {
-        let states: BTreeMap<NodeId, MemberState> =
-            cx.members.others().map(|known| (known.member.id.clone(), known.state)).collect();
+    fn announce(&mut self, cx: &mut Context<impl Tables>, changes: Vec<StateChange>) {
         // Walking the records of owners costs time, so do it only after a change.
-        if states == self.states {
+        if changes.is_empty() {
             return;
         }
         // A leader notes which members have ended.
         cx.wake_all();
-        let before = core::mem::replace(&mut self.states, states);
-        // Listeners know nodes by name, so a process goes down before its successor comes up.
-        for (node, &state) in before.iter().filter(|(id, _)| !self.states.contains_key(id)) {
-            if state == MemberState::Up {
-                // No newer process has taken the node's place: other nodes gave it up and forgot it
-                // before this node did.
-                let succeeded = cx.members.successor(node).is_some();
-                let cause = if succeeded { DownCause::Superseded } else { DownCause::Silent };
+        for StateChange { node, before, after } in changes {
+            if after == Some(MemberState::Up) {
+                cx.effects.notify(Notice::Up { node: node.clone() });
+            } else if before == Some(MemberState::Up) {
+                let cause = match after {
+                    Some(MemberState::Left) => DownCause::Left,
+                    None if cx.members.successor(&node).is_some() => DownCause::Superseded,
+                    // Other nodes may have forgotten the member while it was still up here.
+                    _ => DownCause::Silent,
+                };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
             }
             if cx.members.named(&node.name).is_none() {
-                self.dials.forget(node);
-                cx.paths.forget(node);
-                let node = node.clone();
-                cx.effects.notify(Notice::Forgotten { node, has_left: state == MemberState::Left });
+                self.dials.forget(&node);
+                let has_left = before == Some(MemberState::Left);
+                cx.effects.notify(Notice::Forgotten { node, has_left });
             }
         }
-        for (node, state) in self.states.iter().filter(|(id, state)| before.get(id) != Some(state))
-        {
-            let was_up = before.get(node) == Some(&MemberState::Up);
-            let node = node.clone();
-            cx.effects.notify(match state {
-                MemberState::Up => Notice::Up { node },
-                // The node was never up here, so there is no loss to report.
-                _ if !was_up => continue,
-                MemberState::Left => Notice::Down { node, cause: DownCause::Left },
-                MemberState::Down => Notice::Down { node, cause: DownCause::Silent },
-            });
-        }
-        cx.catalog.ids().for_each(|id| cx.catalog.show_owners(id, &cx.members));
+        cx.catalog.ids().for_each(|id| cx.show_owners(id));
     }
 }

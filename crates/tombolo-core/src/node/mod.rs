@@ -18,7 +18,6 @@ mod dial;
 mod join;
 mod lag;
 mod links;
-mod steady;
 mod strangers;
 
 mod context;

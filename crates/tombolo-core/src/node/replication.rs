@@ -522,7 +522,7 @@ impl Replication {
         // hear of each other.
         let awaited = cx.members.awaited();
         let mut apart: BTreeMap<Incarnation, Vec<Incarnation>> = BTreeMap::new();
-        for known in cx.members.others().filter(|known| known.linked) {
+        for known in cx.members.others().filter(|known| cx.liveness.is_linked(&known.member.id)) {
             let to = known.member.id.incarnation();
             let is_unheard =
                 |about: &Incarnation| *about != to && !known.member.linked_to.contains(about);

@@ -1,6 +1,7 @@
 //! The settings of a node.
 
 use crate::id::NodeId;
+use crate::liveness::LivenessTimeouts;
 use alloc::string::String;
 
 /// Identity of a node, and its intervals and time limits in milliseconds.
@@ -40,6 +41,8 @@ pub struct Settings {
     pub max_drift: u64,
     /// The pause between two measurements of a peer's clock.
     pub clock_interval: u64,
+    /// The timeouts of failure detection.
+    pub timeouts: LivenessTimeouts,
 }
 
 impl Settings {
@@ -60,6 +63,7 @@ impl Settings {
             begin: BeginRule::default(),
             max_drift: 1_000,
             clock_interval: 1_000,
+            timeouts: LivenessTimeouts::default(),
         }
     }
 }

@@ -66,6 +66,35 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
     assert_eq!(left_at(NOW.plus(forget_after)), 0, "nobody came back");
 }
 
+/// Returns a member as a snapshot lists it.
+fn saved_member(id: tombolo_core::NodeId) -> Member {
+    let address = "peer:1".into();
+    Member { id, address, left: false, forgotten: 0, linked_to: Vec::new(), links_version: 1 }
+}
+
+/// Rule 10 needs no clock, so it applies even while the node may remove no expired value.
+#[test]
+fn records_go_with_their_owner_although_no_clock_is_known() {
+    use tombolo_core::{NodeId, OwnerDown, Policy, Sweep};
+    let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
+    let hiding = Declaration {
+        policy: Policy::Newest,
+        owner_down: OwnerDown::Hide,
+        ..Declaration::default()
+    };
+    let (table, _) = node.create(NOW, "t", hiding).unwrap();
+    let change = Change::Put { value: b"v", expires: None, owner: Some(peer().incarnation()) };
+    node.tables().with(table, |table| table.write(NOW, b"k", change).is_some());
+    for (started, records) in [(peer().started, 1), (peer().started + 1, 0)] {
+        node.restore_members(NOW, &[saved_member(NodeId { started, ..peer() })]);
+        assert!(matches!(node.may_sweep(NOW), Sweep::Nothing));
+        node.tables().with(table, |table| {
+            while table.upkeep(NOW, NOW, Sweep::Nothing) {}
+            assert_eq!(table.len(), records);
+        });
+    }
+}
+
 /// Rule 9: the node may have begun from a snapshot, on a machine whose clock is wrong.
 #[test]
 fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value() {
@@ -81,7 +110,7 @@ fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value()
             table.len()
         })
     };
-    node.handle(NOW, Event::Heard { id: peer(), address: "peer:1".into(), up: true });
+    node.restore_members(NOW, &[saved_member(peer())]);
     assert_eq!(values_left(&node), 1);
     node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     assert_eq!(values_left(&node), 0);

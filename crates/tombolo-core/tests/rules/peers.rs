@@ -2,8 +2,9 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Begin, BeginRule, Change, Declaration, Effect, Epochs, Event, JoinState, Member, Message,
-    Millis, Node, NodeId, Notice, Settings, SyncBody, TableId, Tables, Unready, VersionVector,
+    Begin, BeginRule, Change, Declaration, Effect, Epochs, Event, JoinState, LinkSample, Member,
+    Message, Met, Millis, Node, NodeId, Notice, PeerState, Settings, SyncBody, TableId, Tables,
+    Unready, VersionVector,
 };
 
 fn third() -> NodeId {
@@ -86,7 +87,7 @@ fn of_a_forgotten_process_that_comes_back_a_peer_is_told_all_again() {
         });
         assert_eq!(passed_on, Some(seen.clone()), "at {now}");
         node.handle(NOW, Event::Unlinked { peer: third(), closed: true });
-        node.handle(NOW, Event::Heard { id: third(), address: String::new(), up: false });
+        node.handle(NOW, Event::Dialled { address: String::new(), met: Met::Closed });
         node.forget("third").unwrap();
     }
 }
@@ -253,7 +254,11 @@ fn a_node_is_ready_as_soon_as_its_tables_are_filled() {
 fn no_writer_waits_for_a_silent_peer_until_it_is_heard_or_linked_again() {
     let mut node = begun();
     links(&mut node, &peer());
-    let silent = |is_silent| Event::Silent { peer: peer().incarnation(), is_silent };
+    let silent = |is_silent| {
+        let sample =
+            LinkSample { probe_age: if is_silent { 700 } else { 0 }, ..Default::default() };
+        Event::LinksSampled(vec![(peer().incarnation(), sample)])
+    };
     let is_awaited = |node: &Node<Memory>| {
         node.tables().with(TableId::of("t"), |table| table.is_awaited(peer().incarnation()))
     };
@@ -265,4 +270,68 @@ fn no_writer_waits_for_a_silent_peer_until_it_is_heard_or_linked_again() {
     node.handle(NOW, Event::Unlinked { peer: peer(), closed: false });
     links(&mut node, &peer());
     assert!(is_awaited(&node));
+}
+
+fn fourth() -> NodeId {
+    NodeId { name: "fourth".into(), started: 1 }
+}
+
+/// Returns the entry of the member `id`, with one version of its list of links.
+fn with_links(id: NodeId, links_version: u64, links: &[NodeId]) -> Member {
+    let address = format!("{}:1", id.name);
+    let linked_to = links.iter().map(NodeId::incarnation).collect();
+    Member { id, address, left: false, forgotten: 0, linked_to, links_version }
+}
+
+/// Returns a node whose link to `third` has died unnoticed. `third` had reported the links `old`
+/// itself, and `peer` has since relayed the links `new`.
+fn with_dead_link_to_third(old: &[NodeId], new: &[NodeId]) -> Node<Memory> {
+    let mut node = begun();
+    links(&mut node, &peer());
+    links(&mut node, &third());
+    let direct = vec![with_links(third(), 1, old), with_links(fourth(), 1, &[])];
+    receives(&mut node, &third(), Message::Members(direct));
+    let relayed = vec![with_links(peer(), 1, &[me(), third()]), with_links(third(), 2, new)];
+    receives(&mut node, &peer(), Message::Members(relayed));
+    node
+}
+
+/// Ends the link to `third`, and lets every suspicion time out.
+fn time_out_third(node: &mut Node<Memory>) -> Vec<Effect> {
+    let mut effects = node.handle(NOW, Event::Unlinked { peer: third(), closed: false });
+    effects.extend(tick(node, NOW.0 + 5_000));
+    effects
+}
+
+#[test]
+fn a_lost_link_that_was_relayed_during_a_dead_link_counts_after_the_timeout() {
+    let mut node = with_dead_link_to_third(&[me(), peer(), fourth()], &[peer()]);
+    assert_eq!(node.liveness().state(fourth().incarnation()), PeerState::Indirect);
+    time_out_third(&mut node);
+    assert_eq!(node.liveness().state(third().incarnation()), PeerState::Indirect);
+    assert_eq!(node.liveness().state(fourth().incarnation()), PeerState::Unreachable);
+}
+
+#[test]
+fn a_new_link_that_was_relayed_during_a_dead_link_counts_after_the_timeout() {
+    let mut node = with_dead_link_to_third(&[me(), peer()], &[peer(), fourth()]);
+    assert_eq!(node.liveness().state(fourth().incarnation()), PeerState::Unreachable);
+    time_out_third(&mut node);
+    let chain = [me(), peer(), third(), fourth()].map(|id| id.incarnation());
+    assert!(node.liveness().paths().any(|path| path == chain));
+    assert_eq!(node.liveness().state(fourth().incarnation()), PeerState::Indirect);
+}
+
+#[test]
+fn a_deferred_list_of_links_is_relayed_after_the_timeout() {
+    let mut node = with_dead_link_to_third(&[me(), peer()], &[peer(), fourth()]);
+    let fifth = NodeId { name: "fifth".into(), started: 1 };
+    links(&mut node, &fifth);
+    tick(&mut node, NOW.0);
+    let is_new_list = |member: &Member| member.id == third() && member.links_version == 2;
+    let has_new_list = |message: &Message| match message {
+        Message::Members(members) => members.iter().any(is_new_list),
+        _ => false,
+    };
+    assert!(told(time_out_third(&mut node), &fifth).iter().any(has_new_list));
 }

@@ -274,9 +274,9 @@ fn the_only_peer_is_trusted_as_soon_as_it_has_caught_up() {
         node.handle(broken, Event::Unlinked { peer: id("n1"), closed: false });
         node.handle(broken.plus(200), linked());
     }
-    assert_eq!(node.doubted_peers().len(), 1);
+    assert_eq!(node.liveness().flapping_members().len(), 1);
     node.handle(Millis(10_250), Event::Tick { wall: Millis(10_250) });
-    assert_eq!(node.doubted_peers(), []);
+    assert_eq!(node.liveness().flapping_members(), []);
 }
 
 /// Lets the peer `n0` report members. Returns true if the node cuts it off for that.

@@ -187,7 +187,6 @@ impl Director {
         for (node, _, master) in &probed {
             self.check_still_node(node, *master).await;
             self.check_side(node).await;
-            self.check_lone_node(node).await;
         }
         let waiting = probed.iter().filter(|(node, served, _)| {
             self.awaits_users(node, served, asked) && self.is_starting(node, served)
@@ -208,21 +207,7 @@ impl Director {
                 fail(Promise::Sentinel, format!("{sentinel} names {master}: {:?}", miss.text()));
             }
         }
-    }
-
-    /// Checks that a node which reaches no other takes none for up.
-    async fn check_lone_node(&self, node: &'static Node) {
-        let is_near = |it: &&Node| network::between(node.machine.ip, it.machine.ip).is_none();
-        if self.cluster.members().into_iter().filter(is_near).filter(|it| it.runs()).count() > 1 {
-            return;
-        }
-        let Ok(status) = client::ask(self.cluster, node, "TOMBOLO STATUS").await else { return };
-        for member in field(&status, "members").elements() {
-            let name = text(field(member, "name"));
-            if name != node.name() && text(field(member, "state")) == "up" {
-                fail(Promise::Detection, format!("{} takes {name} for up", node.name()));
-            }
-        }
+        self.check_reported_members().await;
     }
 
     /// Checks that a node serves the ordered database, whichever nodes it reaches.

@@ -1,6 +1,7 @@
 //! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
 
 mod absence;
+mod detection;
 mod faults;
 mod health;
 mod lifecycle;
@@ -140,6 +141,7 @@ impl Director {
             Action::Failovers if percent(25) => self.freeze_leader().await.is_ok(),
             Action::Failovers => self.fail_over().await,
             Action::FreezeFollower => self.freeze_follower().await,
+            Action::DetectFault => self.detect_one_fault().await,
             Action::IdleAbsence => self.idle_absence().await,
             Action::ClocksReturn => self.turn_clocks_and_back().await,
             Action::LoseDisk => self.lose_disk().await,

@@ -33,7 +33,7 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
             *sum = sum.wrapping_add(print);
         }
     }
-    let up = view.process.node.members().up();
+    let up = view.process.node.liveness().up();
     let is_hidden = |entry: &Entry| !up.contains(&entry.as_ref().owner());
     let hides = view.process.node.tables().hides(view.table);
     let hidden = view.entries.iter().filter(|(_, entry)| hides && is_hidden(entry)).count() as u64;

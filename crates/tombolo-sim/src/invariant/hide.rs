@@ -15,7 +15,7 @@ use tombolo_core::{Dot, TableId};
 pub(super) fn check(view: &View<'_>) -> Checked {
     let tables = view.process.node.tables();
     let hides = tables.hides(view.table);
-    let up = view.process.node.members().up();
+    let up = view.process.node.liveness().up();
     let now = tables.wall();
     for (key, entry) in view.entries.iter().filter(|(_, entry)| entry.as_ref().is_visible(now)) {
         let seen = tables.look(view.table, |t| {
@@ -78,7 +78,7 @@ pub fn is_hidden(process: &Process, table: TableId, key: &[u8], dot: Dot) -> boo
     if !tables.hides(table) {
         return false;
     }
-    let up = process.node.members().up();
+    let up = process.node.liveness().up();
     let mut hidden = false;
     tables.look(table, |t| {
         t.store().entries(key, &mut |entry| {

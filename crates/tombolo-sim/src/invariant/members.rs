@@ -13,7 +13,7 @@ pub(super) fn check(world: &World) -> Checked {
     for process in &alive {
         let me = &world.procs[*process];
         let found = known(world, *process);
-        let doubted = me.node.doubted_peers();
+        let doubted = me.node.liveness().flapping_members();
         // All links are stable by now, so writers must wait for every peer again.
         if !doubted.is_empty() {
             let text = format!("no writer on n{} waits for {doubted:?}", me.slot);
@@ -25,6 +25,15 @@ pub(super) fn check(world: &World) -> Checked {
             let slots = vec![me.slot, world.procs[*first].slot];
             let text = format!("n{} knows {found:?}, another node {expected:?}", me.slot);
             return Err(Violation { invariant: Invariant::SameMembers, slots, text });
+        }
+        let reported = me.node.liveness().up();
+        let running = |id: &NodeId| alive.iter().any(|other| world.procs[*other].id == *id);
+        if let Some(id) =
+            found.iter().find(|id| reported.contains(&id.incarnation()) != running(id))
+        {
+            let text = format!("n{} reports {reported:?} as up, and is wrong about {id}", me.slot);
+            let slots = vec![me.slot];
+            return Err(Violation { invariant: Invariant::RunningMembersUp, slots, text });
         }
     }
     Ok(())

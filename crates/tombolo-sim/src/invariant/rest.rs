@@ -38,6 +38,10 @@ fn table_of(effect: &Effect) -> Option<TableId> {
         | Effect::Notice(Notice::Differs { table, .. } | Notice::Apart { table, .. }) => {
             Some(*table)
         }
-        Effect::Dial { .. } | Effect::Answered { .. } | Effect::Notice(_) => None,
+        Effect::Dial { .. }
+        | Effect::CloseLink { .. }
+        | Effect::PathsChanged
+        | Effect::Answered { .. }
+        | Effect::Notice(_) => None,
     }
 }

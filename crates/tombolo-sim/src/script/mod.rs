@@ -21,7 +21,7 @@
 //! | `watch N` | starts a watcher of the table on N |
 //! | `approve N`, `choose N` | approves a merge that is held on N; chooses the side of N |
 //! | `forget A B` | an operator has A forget B |
-//! | `down A B`, `up A B` | tells A that B is down, or up, as the failure detector would |
+//! | `down A B` | lets time pass until A reports B as down |
 //! | `link A B`, `link all` | opens links |
 //! | `dial A B` | discovery on A names B, and A tries to link with it, which may refuse |
 //! | `unlink A B` | closes a link, first at the end of A, then at that of B |
@@ -191,7 +191,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         }
         "done" | "uncertain" => return world.check_last_reply(process, words[0] == "done"),
         "create" => world.create(process, 0),
-        "down" | "up" => hear(world, process, count(words[2]) as usize, words[0] == "up"),
+        "down" => return wait_until_down(world, process, count(words[2]) as usize),
         "pause" => world.pause(process, TableId::of("t0")),
         "unpause" => world.unpause(process, TableId::of("t0")),
         "tick" => {
@@ -317,11 +317,18 @@ fn wait(world: &mut World, span: usize) -> Checked {
     Ok(())
 }
 
-/// Tells a process that the latest process of a node is up or down.
-fn hear(world: &mut World, process: usize, slot: usize, up: bool) {
+/// Lets time pass until a process reports the latest process of a node as down.
+fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
     let about = world.procs.iter().rev().find(|about| about.slot == slot);
-    let id = about.expect("the node ran").id.clone();
-    world.event(process, Event::Heard { id, address: format!("n{slot}:1"), up });
+    let about = about.expect("the node ran").incarnation;
+    let is_down = |world: &World| !world.procs[process].node.liveness().state(about).is_up();
+    for _ in 0..20 {
+        if is_down(world) {
+            break;
+        }
+        world.round()?;
+    }
+    require(world, process, is_down(world), || format!("n{slot} is still up"))
 }
 
 /// Parses a declaration from words like `policy=newest`. The rest has its default.

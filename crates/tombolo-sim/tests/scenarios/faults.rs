@@ -67,21 +67,19 @@ fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
          put 0 b other
          wait 20
          cut 0 2
-         cut 1 2
-         wait 20
+         wait 100
          expect 0 a mine        # a link that is down is no node that is down
+         cut 1 2
          down 0 2
          expect 0 a -
          hidden 0 1
-         expect 1 a mine
          down 1 2
          expect 1 a -
-         up 0 2
-         expect 0 a mine
-         hidden 0 0
-         down 0 2
-         heal 0 2
          heal 1 2
+         wait 100
+         expect 0 a mine        # node 1 reaches the owner
+         hidden 0 0
+         heal 0 2
          wait 300
          expect 0 a mine
          expect 1 a mine
@@ -147,28 +145,6 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
          expect 1 a -           # heard of it from node 0
          expect 2 a -
          expect 1 b ours
-         whole",
-    );
-}
-
-/// Node 0 knows a member and not its clock, so it removes no expired value.
-#[test]
-fn records_go_with_their_owner_although_no_clock_is_known() {
-    scenario(
-        2,
-        "declare policy=newest owner_down=hide
-         start all
-         link all
-         wait 60
-         put 1 a mine
-         wait 20
-         cut 0 1
-         unlink 0 1
-         crash 1
-         restart 1
-         up 0 1
-         wait 300
-         records 0 0
          whole",
     );
 }

@@ -100,7 +100,7 @@ fn a_sum_that_a_forgotten_member_may_have_is_not_folded() {
 /// Nodes 1 and 2 have a reset and a later increment of the sum, which node 0 has deleted since.
 #[test]
 fn a_merged_sum_does_not_undo_the_delete_of_a_forgotten_member() {
-    let cut = |a, b| format!("cut {a} {b} \n unlink {a} {b} \n down {a} {b} \n down {b} {a}");
+    let cut = |a, b| format!("cut {a} {b} \n unlink {a} {b}");
     let story = format!(
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
          send 0 INCRBY k0 1 \n rest
@@ -109,6 +109,7 @@ fn a_merged_sum_does_not_undo_the_delete_of_a_forgotten_member() {
          send 0 INCRBY k0 2 \n rest
          {}
          send 0 INCRBY k0 4 \n send 0 DEL k0
+         down 1 0 \n down 2 0
          forget 1 0 \n forget 2 0 \n heal 1 2 \n link 1 2 \n wait 300
          read 1 GET k0 = 2
          heal 0 1 \n heal 0 2 \n link 0 1 \n link 0 2 \n wait 300

@@ -565,9 +565,8 @@ fn a_process_that_was_forgotten_and_lives_is_a_member_again() {
     );
 }
 
-/// The failure detector tells only changes, and its word was lost if the link ended after it.
 #[test]
-fn a_dead_node_is_down_also_if_the_failure_detector_was_faster_than_its_link() {
+fn a_node_is_down_only_once_its_link_has_been_gone_for_the_suspicion_timeout() {
     scenario(
         2,
         "declare policy=newest owner_down=hide
@@ -577,9 +576,9 @@ fn a_dead_node_is_down_also_if_the_failure_detector_was_faster_than_its_link() {
          put 1 a one
          wait 20
          cut 0 1
-         down 0 1
-         hidden 0 0
          half 0 1
+         hidden 0 0
+         down 0 1
          hidden 0 1
          whole",
     );

@@ -422,11 +422,6 @@ fn members() {
 }
 
 #[test]
-fn swim() {
-    check(Message::Swim(b"packet".to_vec()), "07000000 08 7061636b6574");
-}
-
-#[test]
 fn ping_and_pong() {
     let mut out = Vec::new();
     encode_ping(&mut out, 0x0102);

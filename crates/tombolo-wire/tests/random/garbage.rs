@@ -70,11 +70,10 @@ fn refusal_of(frame: &[u8]) -> DecodeError {
     decode_frame(frame, SENDER, &mut Vec::new()).unwrap_err()
 }
 
-/// True for frames that end with any number of bytes: the value of an op, a packet of the
-/// membership protocol, and the encrypted part of a handshake. All others are refused if they lack
-/// a byte or have one too many.
+/// True for frames that end with any number of bytes: the value of an op, and the encrypted part of
+/// a handshake. All others are refused if they lack a byte or have one too many.
 fn reaches_to_the_end(frame: &[u8]) -> bool {
-    matches!(frame.first(), Some(1 | 8 | 38))
+    matches!(frame.first(), Some(1 | 38))
 }
 
 proptest! {

@@ -441,7 +441,6 @@ pub fn message() -> impl Strategy<Value = Message> {
             Message::Dropped(tables.into_iter().map(dropped).collect())
         }),
         1 => members().prop_map(Message::Members),
-        1 => bytes().prop_map(Message::Swim),
     ]
 }
 

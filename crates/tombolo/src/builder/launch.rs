@@ -96,7 +96,7 @@ impl NodeBuilder {
         runtime: &Runtime,
         thread: Option<oneshot::Sender<()>>,
     ) -> Result<Node, StartError> {
-        if !self.detector.is_sound() {
+        if !self.timeouts.is_valid() {
             return Err(StartError::Detector);
         }
         let (listener, address) = self.bind(runtime)?;
@@ -140,7 +140,7 @@ impl NodeBuilder {
         engine.driver().lock().begin_search(steady());
         engine.spawn_vital(crate::upkeep::run(Arc::clone(&engine), strict));
         let pulse =
-            Pulse::start(Arc::clone(engine.mesh()), self.detector).map_err(StartError::Thread)?;
+            Pulse::start(Arc::clone(engine.mesh()), self.timeouts).map_err(StartError::Thread)?;
         let node = Node { handle, ack: (self.ack, self.ack_timeout), snapshots };
         node.leave_when_removed(dir);
         spawn_hooks(&node, self.hooks, self.down_hooks);
@@ -183,12 +183,13 @@ impl NodeBuilder {
             begin: self.begin.clone(),
             reconnect: self.reconnect,
             site: local.profile.site().to_owned(),
-            clock_interval: self.detector.clock_interval().as_millis() as u64,
+            clock_interval: self.timeouts.heartbeat_interval().as_millis() as u64,
+            timeouts: self.timeouts,
             ..Settings::new(id.clone(), address.clone())
         };
         let node = tombolo_core::Node::new(settings, host, steady());
         let throttle = self.sync_rate.map(Throttle::new);
-        let detector = self.detector;
+        let timeouts = self.timeouts;
         Setup {
             predecessor,
             local,
@@ -196,7 +197,7 @@ impl NodeBuilder {
             registry,
             node,
             throttle,
-            detector,
+            timeouts,
             begin_after,
             expected,
             past,

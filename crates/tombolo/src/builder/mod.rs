@@ -11,13 +11,12 @@ use crate::model::receipt::Ack;
 use crate::model::start_error::StartError;
 use crate::node::Node;
 use crate::node::departure::Departure;
-use crate::swim::detector::Detector;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tombolo_core::{BeginRule, Limits};
+use tombolo_core::{BeginRule, Limits, LivenessTimeouts};
 use tombolo_discovery::Discovery;
 use tombolo_wire::hello::Secret;
 
@@ -44,7 +43,7 @@ pub struct NodeBuilder {
     started_after: u64,
     begin: BeginRule,
     reconnect: Option<u64>,
-    detector: Detector,
+    timeouts: LivenessTimeouts,
     sync_rate: Option<u64>,
     ledger_bytes: usize,
     max_memory: Option<u64>,
@@ -98,7 +97,7 @@ impl Default for NodeBuilder {
             started_after: 0,
             begin: BeginRule::default(),
             reconnect: None,
-            detector: Detector::default(),
+            timeouts: LivenessTimeouts::default(),
             sync_rate: None,
             ledger_bytes: Limits::default().ledger_bytes,
             max_memory: None,
@@ -365,12 +364,11 @@ impl NodeBuilder {
 
     /// Sets the interval between pings to each peer, from 50 ms to 1 h. Peers are pinged at least
     /// once a second regardless, except in an idle cluster of more than nine nodes, where they take
-    /// turns. The membership protocol probes a member a little more often. Writers wait for a
-    /// silent peer for about 0.7 intervals, and at least 0.7 s.
+    /// turns. Writers wait for a silent peer for about 0.7 intervals, and at least 0.7 s.
     /// Default: 1 s.
     #[must_use]
     pub fn ping_interval(mut self, interval: Duration) -> Self {
-        self.detector.ping_interval = interval;
+        self.timeouts.ping_interval = interval;
         self
     }
 
@@ -380,16 +378,17 @@ impl NodeBuilder {
     /// Default: 3 s.
     #[must_use]
     pub fn silence_timeout(mut self, timeout: Duration) -> Self {
-        self.detector.silence_timeout = timeout;
+        self.timeouts.silence_timeout = timeout;
         self
     }
 
-    /// Sets the time that an unreachable member has to show that it is alive, before it counts as
-    /// down. A member whose process ended is down at once, because its port refuses connections.
+    /// Sets the time for which a member that no node can reach still counts as up. It is measured
+    /// from the end of the member's last link, or from the first missed ping if that link timed
+    /// out. A member whose process ended is down at once, because its port refuses connections.
     /// Default: 2.4 s.
     #[must_use]
     pub fn suspicion_timeout(mut self, timeout: Duration) -> Self {
-        self.detector.suspicion_timeout = timeout;
+        self.timeouts.suspicion_timeout = timeout;
         self
     }
 

@@ -4,7 +4,6 @@ use crate::clock::{self, steady};
 use crate::engine::parts::links::sending::Unflushed;
 use crate::engine::parts::tables::registry::Host;
 use crate::engine::{Engine, trace};
-use crate::swim::{Swim, SwimError};
 use crate::table::RawTable;
 use std::sync::Arc;
 use tombolo_core::{
@@ -111,6 +110,10 @@ impl Engine {
                     }
                 }
                 Effect::Dial { address } => self.admission.dial(address),
+                Effect::CloseLink { peer, failure } => {
+                    self.mesh().link(peer).inspect(|link| link.fail(failure));
+                }
+                Effect::PathsChanged => self.links.topics().set_paths(node.liveness().paths()),
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
@@ -154,13 +157,5 @@ impl Engine {
         let mut node = self.driver.lock();
         let effects = node.leave();
         self.carry_out(&node, effects);
-    }
-
-    /// Runs a step of the membership protocol, and tells the node machine its news.
-    pub(crate) fn with_swim(
-        self: &Arc<Self>,
-        step: impl FnOnce(&mut Swim) -> Result<(), SwimError>,
-    ) {
-        self.membership.step(&self.links, |event| self.handle(event), step);
     }
 }

@@ -5,6 +5,7 @@
 mod effects;
 mod leases;
 mod linking;
+mod liveness;
 #[cfg(feature = "strict")]
 mod logged;
 mod notice;
@@ -13,10 +14,8 @@ mod reader;
 mod requests;
 pub(crate) mod schedule;
 mod serving;
-mod silence;
 pub(crate) mod tasks;
 mod trace;
-mod waking;
 
 use crate::mesh::Mesh;
 use crate::mesh::handshake::Local;
@@ -24,7 +23,6 @@ use crate::mesh::throttle::Throttle;
 use crate::model::error::StopReason;
 use crate::sequencer::Sequencer;
 use crate::sequencer::procedures::Procedures;
-use crate::swim::detector::Detector;
 use crate::table::{Common, RawTable};
 use parts::admission::Admission;
 use parts::callbacks::Callbacks;
@@ -32,7 +30,7 @@ use parts::discovery::DiscoveryState;
 use parts::driver::Driver;
 use parts::life::Life;
 use parts::links::Links;
-use parts::membership::{Expected, Membership, Past, Timers};
+use parts::membership::{Expected, Membership, Past};
 use parts::tables::Tables;
 use parts::tables::registry::{Host, Registry};
 use parts::upgrade::Upgrade;
@@ -42,7 +40,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tombolo_core::{Node, NodeId, TableId};
+use tombolo_core::{LivenessTimeouts, Node, NodeId, TableId};
 use tombolo_platform::task::Runtime;
 
 /// One node, as a composition of parts. A part may only use those above it.
@@ -67,7 +65,7 @@ pub(crate) struct Setup {
     pub(crate) registry: Arc<Registry>,
     pub(crate) node: Node<Host>,
     pub(crate) throttle: Option<Throttle>,
-    pub(crate) detector: Detector,
+    pub(crate) timeouts: LivenessTimeouts,
     pub(crate) begin_after: Option<Duration>,
     pub(crate) expected: Expected,
     pub(crate) past: Past,
@@ -75,7 +73,6 @@ pub(crate) struct Setup {
 
 /// Work that an engine hands to its tasks.
 pub(crate) struct Orders {
-    timers: Timers,
     /// Addresses to dial. The node machine asks for one attempt at a time for each.
     addresses: UnboundedReceiver<String>,
 }
@@ -85,11 +82,11 @@ impl Engine {
         let Setup { local, common, node, .. } = setup;
         let me = local.id.clone();
         assert_eq!(node.members().me().member.id, me, "machine and handshakes name one process");
-        let links = Links::new(me.incarnation(), &common, setup.detector, setup.throttle);
-        let (membership, timers) = Membership::new(&local, &links, setup.expected, setup.past);
+        let links = Links::new(me.incarnation(), &common, setup.timeouts, setup.throttle);
+        let membership = Membership::new(&local, setup.expected, setup.past);
         let upgrade = Upgrade::new(&local);
         let (admission, addresses) = Admission::new(local);
-        let overdue_after = setup.detector.overdue_after();
+        let overdue_after = setup.timeouts.overdue_after();
         let procedures = Procedures::new(Arc::clone(&common.functions.tasks), overdue_after);
         let engine = Engine {
             life: Life::new(me, setup.predecessor, runtime, common.running.clone()),
@@ -103,7 +100,7 @@ impl Engine {
             membership,
             sequencer: Sequencer::new(Arc::new(procedures)),
         };
-        (Arc::new(engine), Orders { timers, addresses })
+        (Arc::new(engine), Orders { addresses })
     }
 
     pub(crate) fn life(&self) -> &Life {

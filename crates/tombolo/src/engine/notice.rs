@@ -104,7 +104,7 @@ impl Engine {
         self.callbacks.tell_departure(|| presence::guard(machine, &self.tables, self.me(), &node));
         self.discovery.recheck();
         let left = cause == DownCause::Left;
-        if machine.members().has_ended(node.incarnation()) {
+        if machine.liveness().has_ended(node.incarnation()) {
             self.links.end_source(&self.life, node.incarnation(), left);
         }
         self.callbacks.tell(NodeEvent::NodeDown { node: node.name, left });

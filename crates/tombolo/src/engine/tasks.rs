@@ -2,18 +2,18 @@
 
 use crate::clock::{steady, wall};
 use crate::engine::linking::{accept, dial};
+use crate::engine::liveness::{self, LinkMonitor};
 use crate::engine::parts::tables::memory::Watch;
 use crate::engine::parts::tables::upkeep::Resting;
 use crate::engine::schedule;
-use crate::engine::{Engine, Orders, silence, waking};
+use crate::engine::{Engine, Orders};
 use crate::mesh::pulse::Pulse;
 use crate::patience::give_way;
-use crate::swim::detector::TICK;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::AcqRel;
 use std::time::Duration;
 use tokio::time::Instant;
-use tombolo_core::{Answer, Event};
+use tombolo_core::{Answer, Event, TICK};
 use tombolo_discovery::Discovery;
 use tombolo_platform::net::Listener;
 
@@ -51,13 +51,9 @@ pub(crate) fn start(
     let port = accept::Port::new(&engine.life, listener);
     spawn(engine, |engine| accept::run(engine, port));
     spawn(engine, |engine| async move { engine.mesh().run_flusher().await });
-    spawn(engine, |engine| async move {
-        let report = |event| engine.handle(event);
-        engine.membership.run_timers(&engine.links, report, orders.timers).await;
-    });
     spawn(engine, |engine| dial::run(engine, orders.addresses));
     spawn(engine, |engine| run_ticker(engine, pulse));
-    spawn(engine, waking::run);
+    spawn(engine, liveness::catch_up_after_pauses);
     spawn(engine, run_syncs);
     spawn(engine, run_upkeep);
     engine.spawn_vital(Arc::clone(engine.links.topics()).run());
@@ -85,24 +81,21 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
     engine.spawn_vital(task(Arc::clone(engine)));
 }
 
-/// Ticks the node machine, and gives up links that are silent.
+/// Ticks the node machine, and measures the links for its failure detector.
 async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
-    let rest = engine.links.detector().rest();
-    let mut last = Instant::now();
-    let mut last_fresh = last;
-    let mut silence = silence::Watch::default();
+    let rest = engine.links.timeouts().idle_tick();
+    let mut last_fresh = Instant::now();
+    let mut monitor = LinkMonitor::new();
     loop {
-        schedule::next(TICK, rest, busy(&engine, &silence)).await;
+        schedule::next(TICK, rest, busy(&engine, &monitor)).await;
         pulse.note_round();
-        let paused = last.elapsed();
-        last = Instant::now();
-        watch_links(&engine, paused);
+        monitor.measure(&engine);
         if last_fresh.elapsed() >= FRESH {
-            last_fresh = last;
+            last_fresh = Instant::now();
             engine.membership.refresh_ages(&engine.links);
         }
         engine.forget_name_refusal(REFUSAL_OVER);
-        engine.membership.check_unsure(&engine.driver, &engine.links);
+        engine.membership.check_unsure(&engine.driver);
         let is_opening = {
             let mut node = engine.driver.lock();
             // A reading from before a long wait for the lock would look like a jump of the clock.
@@ -111,36 +104,21 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         };
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.tables.nudge_awaited();
-        silence.look(&engine, awaited, is_opening);
+        monitor.probe(&engine, awaited, is_opening);
         engine.mesh().batching().tick();
         engine.mesh().schedule_flush();
     }
 }
 
 /// Waits until there is something to do in a tick.
-async fn busy(engine: &Engine, silence: &silence::Watch) {
-    if silence.is_needed() {
+async fn busy(engine: &Engine, monitor: &LinkMonitor) {
+    if monitor.has_waiting_writers() {
         return;
     }
     tokio::select! {
         () = engine.tables.stirred() => {}
         () = engine.tables.awaited() => {}
         () = engine.driver.needs_tick() => {}
-    }
-}
-
-/// Gives up links on which nothing arrives, or whose peer takes no bytes. `paused` is the time
-/// since the last call. If it is long, this process was suspended or busy and read nothing, so it
-/// is not counted as the peers' silence.
-fn watch_links(engine: &Arc<Engine>, paused: Duration) {
-    for link in engine.mesh().links().iter() {
-        if paused > engine.links.detector().ping_interval {
-            link.discount_suspension(paused.as_millis() as u64);
-            engine.handle(Event::Arriving { from: link.incarnation });
-        }
-        if let Some(why) = engine.links.failure_of(link) {
-            engine.link_down(link, &why);
-        }
     }
 }
 
@@ -209,7 +187,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
 
 /// Drops stable tombstones and ends expired values.
 async fn run_upkeep(engine: Arc<Engine>) {
-    let rest = engine.links.detector().rest();
+    let rest = engine.links.timeouts().idle_tick();
     let mut resting = Resting::default();
     for round in (1..=CACHED_ROUNDS).cycle() {
         if round == CACHED_ROUNDS {
@@ -223,7 +201,7 @@ async fn run_upkeep(engine: Arc<Engine>) {
 
 /// Measures the memory, and stops a joining node that has too little.
 async fn watch_memory(engine: Arc<Engine>) {
-    let rest = engine.links.detector().rest();
+    let rest = engine.links.timeouts().idle_tick();
     let mut watch = Watch::default();
     let mut is_joining = true;
     loop {

@@ -8,9 +8,12 @@ use tombolo_core::{Effect, Event};
 /// Traces an event.
 pub(super) fn event(event: &Event) {
     match event {
-        // The link has already traced received messages, and the other two events repeat many times
+        // The link has already traced received messages, and the other events repeat many times
         // a second.
-        Event::Received { .. } | Event::Arriving { .. } | Event::Tick { .. } => {}
+        Event::Received { .. }
+        | Event::Arriving { .. }
+        | Event::LinksSampled(_)
+        | Event::Tick { .. } => {}
         Event::Answered { id, attempt, .. } => tracing::trace!("event: Answered {id:?}, {attempt}"),
         event => tracing::trace!("event: {event:?}"),
     }

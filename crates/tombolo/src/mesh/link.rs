@@ -1,5 +1,6 @@
 //! Link to one peer: its three lanes.
 
+use super::activity::LinkActivity;
 use super::dumps::Dumps;
 use super::excuse::Excuse;
 use super::handshake::Outdated;
@@ -7,17 +8,16 @@ use super::in_flight::InFlight;
 use super::lane::{Flushed, Lane};
 use super::packets::Packet;
 use super::security::{Connection, Opener};
-use super::silence::Silence;
 use super::slowest::Slowest;
-use crate::clock::{steady, steady_micros};
-use crate::swim::detector::Detector;
+use crate::clock::{millis, steady, steady_micros};
 use parking_lot::Mutex;
 use std::borrow::Cow;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, Message, Millis, NodeId};
+use tombolo_core::{Incarnation, LinkFailure, LinkSample, Message, Millis, NodeId};
 use tombolo_platform::net::Stream;
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
@@ -61,7 +61,12 @@ pub(crate) struct Link {
     /// True while the system's timeout of the connections is lifted.
     untimed: AtomicBool,
     pub(crate) counters: Counters,
-    pub(crate) silence: Silence,
+    pub(crate) activity: LinkActivity,
+    /// False only while the failure detector is known not to have the peer as `Unresponsive`. The
+    /// reader of the data lane then answers a ping without taking the node's lock.
+    pub(crate) may_be_unresponsive: Mutex<bool>,
+    /// The reason why the failure detector has closed the link, if it has.
+    failure: OnceLock<LinkFailure>,
     /// The slowest recent answer of the peer.
     pub(crate) slowest: Slowest,
     /// Window of the pieces of syncs that are on their way.
@@ -94,14 +99,7 @@ pub(crate) type ReadingEnd = (Stream, Option<Opener>);
 /// Counters and times of a link.
 #[derive(Default)]
 pub(crate) struct Counters {
-    /// The time at which bytes last arrived, by the steady clock.
-    pub(crate) heard: AtomicU64,
-    /// The time of the first probe that was sent after `heard`. An earlier time means that no probe
-    /// is outstanding.
-    probed: AtomicU64,
-    /// The time at which the data lane last made progress. Each probe includes a ping there.
-    pub(crate) heard_data: AtomicU64,
-    /// True while what arrived at `heard_data` is being applied.
+    /// True while the bytes that last arrived on the data lane are being applied.
     pub(crate) applying: AtomicBool,
     /// Time at which the last answered ping was sent on the data lane. The answer follows the
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
@@ -144,10 +142,6 @@ impl Link {
         let (data_in, data) = ends(connections.data);
         let (control_in, control) = ends(connections.control);
         let (topics_in, topics) = ends(connections.topics);
-        let counters = Counters::default();
-        // Treat a new link as just heard from, or the silence timeout would close it at once.
-        counters.heard.store(steady().0, Relaxed);
-        counters.heard_data.store(steady().0, Relaxed);
         let link = Link {
             incarnation: peer.incarnation(),
             #[cfg(feature = "strict")]
@@ -166,8 +160,10 @@ impl Link {
             resumes: AtomicBool::new(false),
             excuse: Excuse::default(),
             untimed: AtomicBool::new(false),
-            counters,
-            silence: Silence::default(),
+            counters: Counters::default(),
+            activity: LinkActivity::new(steady()),
+            may_be_unresponsive: Mutex::new(false),
+            failure: OnceLock::new(),
             slowest: Slowest::default(),
             in_flight: InFlight::default(),
             dumps: Dumps::default(),
@@ -179,55 +175,34 @@ impl Link {
 
     /// Returns the number of milliseconds since bytes last arrived from the peer.
     pub(crate) fn silent_millis(&self) -> u64 {
-        steady().0.saturating_sub(self.counters.heard.load(Relaxed))
+        steady().since(self.activity.received())
     }
 
-    /// Returns the milliseconds for which the peer has been silent although it was probed.
-    pub(crate) fn overdue_millis(&self) -> u64 {
-        self.outstanding_probe().map_or(0, |probed| steady().0.saturating_sub(probed))
-    }
-
-    fn note_probe(&self) {
-        if self.outstanding_probe().is_none() {
-            self.counters.probed.store(steady().0, Relaxed);
-        }
-    }
-
-    fn outstanding_probe(&self) -> Option<u64> {
-        let probed = self.counters.probed.load(Relaxed);
-        (probed > self.counters.heard.load(Relaxed)).then_some(probed)
-    }
-
-    /// Pings a quiet peer to find out if it is silent. No backlog delays the control lane.
-    pub(crate) fn probe_silence(&self) {
-        if self.silence.begin_probe(self.heard(), steady()) {
+    /// Pings a quiet peer to find out if it is unresponsive. No backlog delays the control lane.
+    pub(crate) fn probe(&self) {
+        if self.activity.begin_probe(steady()) {
             self.push_ping(steady_micros());
             self.flush_control();
         }
     }
 
-    /// Returns true if the peer was silent for too long at `then`, and has not been heard since.
-    /// This node must have read its links after `then`, or it would blame the peer for its own
-    /// pause.
-    pub(crate) fn is_silent(&self, then: Millis, detector: &Detector) -> bool {
-        self.silence.is_too_long(self.heard(), then, detector)
+    /// Measures the progress of the lanes. The fields about the probe keep their defaults.
+    pub(crate) fn sample_progress(&self, now: Millis) -> LinkSample {
+        LinkSample {
+            silent_for: now.since(self.activity.received()),
+            heartbeat_age: self.activity.heartbeat_age(now),
+            data_silent_for: self.activity.data_silent_for(now),
+            data_ping_age: self.unanswered_millis(),
+            data_blocked_for: millis(self.data.stalled()),
+            is_busy: self.excuse.holds(),
+            ..LinkSample::default()
+        }
     }
 
-    fn heard(&self) -> Millis {
-        Millis(self.counters.heard.load(Relaxed))
-    }
-
-    /// Discounts `paused` milliseconds in which this process was suspended and read nothing.
-    pub(crate) fn discount_suspension(&self, paused: u64) {
-        // `heard` must not pass the present, or it would hide a silence that begins now.
-        self.counters.heard.fetch_add(paused.min(self.silent_millis()), Relaxed);
-        self.counters.probed.store(0, Relaxed);
-        self.counters.heard_data.store(steady().0, Relaxed);
-    }
-
-    /// Returns the time since the data lane last made progress.
-    pub(crate) fn data_silence(&self) -> Duration {
-        Duration::from_millis(steady().0.saturating_sub(self.counters.heard_data.load(Relaxed)))
+    /// Makes the tasks of the link end it, and keeps the reason for [`Link::explain`].
+    pub(crate) fn fail(&self, failure: LinkFailure) {
+        self.failure.get_or_init(|| failure);
+        self.closed.cancel();
     }
 
     /// Queues this node's use of memory on a lane that is about to be written anyway.
@@ -264,8 +239,9 @@ impl Link {
             // the data lane.
             Message::Members(_)
             | Message::Report { .. }
-            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. }
-            | Message::Swim(_) => self.control.push_message(encode),
+            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. } => {
+                self.control.push_message(encode)
+            }
             Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::Clock { .. } => self.control.push_message(encode),
             // Send pings with each clock request, to measure the age of the data and the round
@@ -332,7 +308,7 @@ impl Link {
     pub(crate) fn ping_back(&self) -> oneshot::Receiver<()> {
         let (answered, answer) = oneshot::channel();
         let sent = steady_micros();
-        self.note_probe();
+        self.activity.note_heartbeat(steady());
         self.pinging.lock().push((sent, answered));
         self.push_ping(sent);
         self.flush_control();
@@ -342,7 +318,7 @@ impl Link {
     /// Pings the peer on the data lane, and returns the time. The answer comes behind the ops that
     /// wait there for this node.
     pub(crate) fn ask_fresh(&self) -> u64 {
-        self.note_probe();
+        self.activity.note_heartbeat(steady());
         let sent = steady_micros();
         // Keep the time of an older unanswered ping, if there is one.
         let _ = self.counters.unanswered.compare_exchange(0, sent, Relaxed, Relaxed);
@@ -389,7 +365,7 @@ impl Link {
         // timeout.
         let is_heard = Duration::from_millis(self.silent_millis()) < silence_timeout;
         if !self.data.has_timed_out() || !is_heard || !self.counters.is_only_data_stuck() {
-            return why.to_owned();
+            return self.failure.get().map_or_else(|| why.to_owned(), LinkFailure::to_string);
         }
         let peer = &self.peer.name;
         format!("large packets do not pass, small ones do: check the MTU of the path to {peer}")
@@ -402,7 +378,7 @@ impl Link {
         let now = steady_micros();
         let sent = sent.min(now);
         self.slowest.note((now - sent) / 1_000);
-        self.silence.note_round_trip(now - sent);
+        self.activity.note_round_trip(now - sent);
         self.counters.fresh.fetch_max(sent / 1_000, Relaxed);
         if sent >= self.counters.unanswered.load(Relaxed) {
             self.counters.unanswered.store(0, Relaxed);

@@ -1,5 +1,6 @@
 //! Links to the other nodes, and the schedule of their flushes.
 
+mod activity;
 mod batching;
 pub(crate) mod dumps;
 pub(crate) mod excuse;
@@ -13,7 +14,6 @@ mod pauses;
 pub(crate) mod profile;
 pub(crate) mod pulse;
 pub(crate) mod security;
-mod silence;
 mod slowest;
 pub(crate) mod throttle;
 

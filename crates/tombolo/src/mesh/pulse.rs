@@ -12,7 +12,6 @@ use super::Mesh;
 use super::excuse::LONGEST;
 use super::link::Link;
 use crate::clock::{millis, steady};
-use crate::swim::detector::Detector;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
@@ -20,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tombolo_core::Millis;
+use tombolo_core::{LivenessTimeouts, Millis};
 use tombolo_platform::task;
 
 /// Interval of the pings after a stall.
@@ -31,23 +30,23 @@ pub(crate) struct Pulse {
     /// Time of the last [`Pulse::note_round`], by the steady clock.
     round: Arc<AtomicU64>,
     mesh: Arc<Mesh>,
-    detector: Detector,
+    timeouts: LivenessTimeouts,
     _alive: oneshot::Sender<Infallible>,
 }
 
 impl Pulse {
     /// Starts the thread.
-    pub(crate) fn start(mesh: Arc<Mesh>, detector: Detector) -> io::Result<Pulse> {
+    pub(crate) fn start(mesh: Arc<Mesh>, timeouts: LivenessTimeouts) -> io::Result<Pulse> {
         let round = Arc::new(AtomicU64::new(steady().0));
         let (alive, mut ended) = oneshot::channel();
-        mesh.awake_until.store(steady().plus(millis(detector.longest_stall())).0, Relaxed);
+        mesh.awake_until.store(steady().plus(millis(timeouts.longest_stall())).0, Relaxed);
         let pulse =
-            Pulse { round: Arc::clone(&round), mesh: Arc::clone(&mesh), detector, _alive: alive };
+            Pulse { round: Arc::clone(&round), mesh: Arc::clone(&mesh), timeouts, _alive: alive };
         task::spawn_thread("tombolo-pulse", move || {
             let mut peers = BTreeSet::new();
-            while task::block_for(detector.beat(), &mut ended).is_none() {
+            while task::block_for(timeouts.busy_interval(), &mut ended).is_none() {
                 let stalled = time_since(&round);
-                beat(&mesh, &detector, stalled);
+                beat(&mesh, &timeouts, stalled);
                 // A node that was busy for too long has told its peers nothing, like a frozen one.
                 if stalled >= LONGEST {
                     continue;
@@ -58,10 +57,10 @@ impl Pulse {
                 let now = steady();
                 if mesh.has_stalled(now) {
                     peers.extend(linked);
-                    hear_from(&mesh, &detector, &round, peers.clone());
+                    hear_from(&mesh, &timeouts, &round, peers.clone());
                 } else {
                     peers = linked;
-                    mesh.awake_until.store(now.plus(millis(detector.longest_stall())).0, Relaxed);
+                    mesh.awake_until.store(now.plus(millis(timeouts.longest_stall())).0, Relaxed);
                 }
             }
         })?;
@@ -72,7 +71,7 @@ impl Pulse {
     pub(crate) fn note_round(&self) {
         let now = steady();
         self.round.store(now.0, Relaxed);
-        self.mesh.pauses.note_sign(now, self.detector.longest_pause());
+        self.mesh.pauses.note_sign(now, self.timeouts.longest_pause());
     }
 }
 
@@ -84,40 +83,46 @@ fn time_since(round: &AtomicU64) -> Duration {
 ///
 /// An answer on an old link shows that the peer has not given this node up. One on a new link comes
 /// after the peer's declarations, so the tables then wait for its lease.
-fn hear_from(mesh: &Mesh, detector: &Detector, round: &AtomicU64, mut peers: BTreeSet<String>) {
+fn hear_from(
+    mesh: &Mesh,
+    timeouts: &LivenessTimeouts,
+    round: &AtomicU64,
+    mut peers: BTreeSet<String>,
+) {
     let woken = steady();
     tracing::warn!("this process has stood still; it leads again once it has heard its peers");
     let mut ends = woken;
-    while !peers.is_empty() && ends.since(woken) < millis(detector.silence_timeout) {
+    while !peers.is_empty() && ends.since(woken) < millis(timeouts.silence_timeout) {
         for link in peers.iter().filter_map(|name| mesh.named(name)) {
             link.ask_fresh();
             mesh.flush_data(&link);
         }
         task::sleep(ASKS_EVERY);
-        beat(mesh, detector, time_since(round));
+        beat(mesh, timeouts, time_since(round));
         ends = steady();
         let has_answered = |link: Arc<Link>| link.counters.fresh.load(Relaxed) >= woken.0;
         peers.retain(|name| !mesh.named(name).is_some_and(has_answered));
     }
-    mesh.awake_until.store(ends.plus(millis(detector.longest_stall())).0, Relaxed);
+    mesh.awake_until.store(ends.plus(millis(timeouts.longest_stall())).0, Relaxed);
 }
 
 /// Tells the peers if the node is busy. `stalled` is the time since its last round.
-fn beat(mesh: &Mesh, detector: &Detector, stalled: Duration) {
+fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     let links = mesh.links();
     // On a runtime with several threads the rounds go on while a link waits for a table.
     let applying = links.iter().filter(|link| link.counters.applying.load(Relaxed));
-    let longest = applying.map(|link| link.data_silence()).fold(stalled, Duration::max);
-    let is_busy = (detector.busy_after()..LONGEST).contains(&longest);
+    let applying_for = applying.map(|link| link.activity.data_silent_for(steady()));
+    let longest = applying_for.map(Duration::from_millis).fold(stalled, Duration::max);
+    let is_busy = (timeouts.busy_after()..LONGEST).contains(&longest);
     if is_busy {
-        mesh.pauses.note_sign(steady(), detector.longest_pause());
+        mesh.pauses.note_sign(steady(), timeouts.longest_pause());
     }
     for link in links.iter() {
         if is_busy {
-            mesh.excuse(link, detector.silence_timeout);
+            mesh.excuse(link, timeouts.silence_timeout);
             link.say_busy();
         }
-        link.follow_excuse(detector.tcp_timeout());
+        link.follow_excuse(timeouts.tcp_timeout());
     }
 }
 
@@ -129,14 +134,14 @@ mod tests {
 
     #[test]
     fn a_stall_does_not_end_at_once_because_it_has_broken_a_link() {
-        let detector = Detector {
+        let timeouts = LivenessTimeouts {
             ping_interval: ASKS_EVERY,
             silence_timeout: 20 * ASKS_EVERY,
-            ..Detector::default()
+            ..LivenessTimeouts::default()
         };
         let woken = steady();
-        hear_from(&Mesh::default(), &detector, &woken.0.into(), ["lost".to_owned()].into());
-        assert!(steady().since(woken) >= millis(detector.silence_timeout));
+        hear_from(&Mesh::default(), &timeouts, &woken.0.into(), ["lost".to_owned()].into());
+        assert!(steady().since(woken) >= millis(timeouts.silence_timeout));
     }
 
     #[tokio::test]
@@ -152,10 +157,10 @@ mod tests {
         until("they are linked", || a.engine().mesh().named("b").is_some()).await;
         let mesh = a.engine().mesh();
         for stalled in [Duration::ZERO, LONGEST] {
-            beat(mesh, a.engine().links().detector(), stalled);
+            beat(mesh, a.engine().links().timeouts(), stalled);
             assert!(!mesh.excuse.holds(), "after {stalled:?}");
         }
-        beat(mesh, a.engine().links().detector(), rarely);
+        beat(mesh, a.engine().links().timeouts(), rarely);
         until("the peer knows", || b.engine().mesh().excuse.holds()).await;
         let deadline = tokio::time::Instant::now();
         let wait = |deadline, limit| tokio::time::timeout(limit, mesh.overdue(deadline));

@@ -4,10 +4,10 @@ use super::Node;
 use crate::callback::events::Hook;
 use crate::callback::guard::Guard;
 use crate::engine::Engine;
-use crate::engine::parts::membership::presence::{self, LOOK, Presence};
+use crate::engine::parts::membership::presence::{self, LOOK};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tombolo_core::NodeId;
+use tombolo_core::{NodeId, PeerState};
 use tombolo_platform::timer::sleep;
 
 /// Number of looks for which a process that was never up here may still turn out to be.
@@ -103,12 +103,12 @@ impl Missed {
         let machine = engine.driver().lock();
         let mut presence = presence::of(&machine, engine.me());
         let predecessor = machine.members().predecessor().max(engine.life().predecessor());
-        presence.extend(predecessor.map(|id| (id.clone(), Presence::Ended)));
+        presence.extend(predecessor.map(|id| (id.clone(), PeerState::Ended)));
         self.told.retain(|id| presence.contains_key(id));
         for id in presence.keys().filter(|id| !self.told.contains(id)) {
             self.waiting.entry(id.clone()).or_default();
         }
-        self.waiting.retain(|id, _| presence.get(id) != Some(&Presence::Up));
+        self.waiting.retain(|id, _| !presence.get(id).is_some_and(|state| state.is_up()));
         self.waiting.values_mut().for_each(|looks| *looks += 1);
         // A guard spares the records that arrive after it was made.
         let is_filled = || engine.tables().all().iter().all(|table| table.is_writable());

@@ -67,7 +67,10 @@ impl Node {
 
     pub(super) fn other_members(&self, counts: impl Fn(MemberState) -> bool) -> Vec<String> {
         let node = self.engine().driver().lock();
-        let others = node.members().others().filter(|known| counts(known.state));
+        let others = node
+            .members()
+            .others()
+            .filter(|known| counts(node.liveness().report(&known.member).state));
         others.map(|known| known.member.id.name.clone()).collect()
     }
 

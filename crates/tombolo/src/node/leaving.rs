@@ -70,7 +70,6 @@ impl Node {
             tracing::warn!("this node leaves before its published messages have arrived");
         }
         let linked = engine.mesh().links();
-        engine.with_swim(|swim| swim.leave());
         engine.say_goodbye();
         // A request that this node took along would be uncertain.
         self.flush_while(CATCH_UP, || !engine.driver().lock().is_released()).await;

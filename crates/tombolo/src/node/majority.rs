@@ -30,11 +30,13 @@ impl Node {
         let mut members = vec![self.name().to_owned()];
         {
             let node = engine.driver().lock_for(None);
-            let others = node.members().others();
+            let others = node.members().others().map(|known| &known.member.id);
+            let liveness = node.liveness();
             // The voters decide which side serves, also if the other has more members.
-            let counted =
-                others.filter(|it| if has_voters { it.linked } else { !it.has_surely_ended() });
-            members.extend(counted.map(|known| known.member.id.name.clone()));
+            let counted = others.filter(|id| {
+                if has_voters { liveness.is_linked(id) } else { !liveness.has_surely_ended(id) }
+            });
+            members.extend(counted.map(|id| id.name.clone()));
         }
         members.retain(|name| site.as_ref().is_none_or(|site| site.contains(name)));
         members.sort();

@@ -17,13 +17,12 @@ use crate::mesh::security;
 use crate::model::memory::remark;
 use crate::snapshot::Keeper;
 use crate::table::conflict::ledger_status;
-use members::Summary;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{
-    Budget, HeldView, Incarnation, JoinState, Known, LinkView, Millis, Node, NodeId, Store, Table,
-    TableView,
+    Budget, HeldView, Incarnation, JoinState, Known, LinkView, MemberLiveness, Millis, Node,
+    NodeId, Store, Table, TableView,
 };
 use tombolo_status::{
     ClockOffset, ClockStatus, HeldStatus, LinkStatus, MemberStatus, PreviewStatus, ProgressStatus,
@@ -34,8 +33,8 @@ use tombolo_status::{
 struct Names(BTreeMap<Incarnation, String>);
 
 impl Names {
-    fn of(members: &[Known]) -> Names {
-        let ids = members.iter().map(|known| &known.member.id);
+    fn of(members: &[ListedMember]) -> Names {
+        let ids = members.iter().map(|(known, _)| &known.member.id);
         Names(ids.map(|id| (id.incarnation(), id.name.clone())).collect())
     }
 
@@ -58,14 +57,14 @@ pub(crate) fn of(
     // Read under one hold of the lock, so that members, links and tables are consistent.
     let (known, link_views, table_views, unfilled, leader, rehearsing, joined) = {
         let node = engine.driver().lock();
-        let all = engine.upgrade().listed(node.members());
+        let all = listed_members(engine, &node);
         let leader = node.leader_name().to_owned();
         let joined = node.join_state() == JoinState::Joined;
         let views = table_views(engine, &node);
         (all, node.link_views(), views, unfilled(&node), leader, node.is_rehearsing(), joined)
     };
     let names = Names::of(&known);
-    let members: Vec<_> = known.iter().map(|known| member(engine, known, &names)).collect();
+    let members: Vec<_> = known.iter().map(|listed| member(engine, listed, &names)).collect();
     // The lags are summed while the tables are read: a link's lag is that of all tables together.
     let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
     let table = |view| table(engine, view, &names, &mut lags);
@@ -77,8 +76,7 @@ pub(crate) fn of(
     let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
-    let Summary { available, unavailable, joined, peer_tables } =
-        members::of(engine, &members, &tables);
+    let summary = members::of(engine, &members, &tables);
     Status {
         name: engine.me().name.clone(),
         cluster: engine.admission().local().cluster().to_owned(),
@@ -104,10 +102,10 @@ pub(crate) fn of(
         rehearsing,
         leader,
         clocks,
-        available,
-        unavailable,
-        joined,
-        peer_tables,
+        available: summary.available,
+        unavailable: summary.unavailable,
+        joined: summary.joined,
+        peer_tables: summary.peer_tables,
         freshness: freshness(engine),
         paths: paths::of(engine),
         downs: engine.membership().downs().history(),
@@ -119,6 +117,17 @@ pub(crate) fn of(
         certificates: security::certificates(engine.admission().local()),
         risks: Vec::new(),
     }
+}
+
+/// A member that the status lists, with its state.
+type ListedMember = (Known, MemberLiveness);
+
+fn listed_members(engine: &Engine, node: &Node<Host>) -> Vec<ListedMember> {
+    let with_state = |known: Known| {
+        let liveness = node.liveness().report(&known.member);
+        (known, liveness)
+    };
+    engine.upgrade().listed(node.members()).into_iter().map(with_state).collect()
 }
 
 /// Returns the views of the node machine's tables, and those of the log.
@@ -216,7 +225,7 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
         encrypted: link.encrypted,
         lag_ops,
         lag_bytes: link.data.waiting() + link.control.waiting(),
-        last_heard: moment(Millis(steady().0.saturating_sub(link.silent_millis()))),
+        last_heard: moment(link.activity.received()),
         round_trip: Duration::from_micros(link.counters.round_trip_micros.load(Relaxed)),
         bytes_in: link.counters.bytes_in.load(Relaxed),
         bytes_out: link.bytes_out(),
@@ -228,15 +237,15 @@ fn link_status(link: &Link, since: Millis, lag_ops: u64) -> LinkStatus {
     }
 }
 
-fn member(engine: &Engine, known: &Known, names: &Names) -> MemberStatus {
+fn member(engine: &Engine, (known, liveness): &ListedMember, names: &Names) -> MemberStatus {
     let release = engine.upgrade().release_of(known.member.id.incarnation());
     MemberStatus {
         name: known.member.id.name.clone(),
         address: known.member.address.clone(),
         started: started(&known.member.id),
-        state: known.state,
-        since: moment(known.since),
-        evidence: known.evidence,
+        state: liveness.state,
+        since: moment(liveness.since),
+        evidence: liveness.evidence,
         linked_to: known.member.linked_to.iter().map(|peer| names.name(*peer)).collect(),
         is_self: known.member.id == *engine.me(),
         protocol_min: release.as_ref().map(|release| release.lowest),

@@ -9,7 +9,7 @@ const SLOW: u64 = 1_000;
 
 /// Returns the peers whose links keep breaking, and the linked peers that answer slowly.
 pub(crate) fn of(engine: &Engine) -> Vec<PathStatus> {
-    let doubted = engine.driver().lock().doubted_peers();
+    let doubted = engine.driver().lock().liveness().flapping_members();
     let broken = doubted.into_iter().map(|(peer, breaks)| {
         let cause = engine.membership().downs().cause(&peer).unwrap_or_default();
         let problem = format!(

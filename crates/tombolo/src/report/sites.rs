@@ -4,7 +4,6 @@ use crate::clock::steady;
 use crate::engine::Engine;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tombolo_core::MemberState;
 use tombolo_status::SiteStatus;
 
 pub(super) fn of(engine: &Engine) -> Vec<SiteStatus> {
@@ -14,7 +13,7 @@ pub(super) fn of(engine: &Engine) -> Vec<SiteStatus> {
     // For each site: its members, and the least lag among them.
     let mut sites = BTreeMap::from([(own, (vec![me.clone()], None::<u64>))]);
     let node = engine.driver().lock();
-    for known in node.members().others().filter(|known| known.state != MemberState::Left) {
+    for known in node.members().others().filter(|known| !known.member.left) {
         let id = &known.member.id;
         let Some(site) = site_of.get(&id.name) else { continue };
         let (members, least) = sites.entry(site).or_default();

@@ -20,7 +20,8 @@ pub(crate) fn of(
     }
     let split = deaf(&here).into_iter().chain(silent(&here, now));
     // A process that has ended cannot write anywhere, so its absence is not a split.
-    let ended = here.iter().filter(|member| has_ended(member)).map(|member| {
+    let ended = here.iter().filter(|member| member.state.is_presumed_ended(member.evidence));
+    let ended = ended.map(|member| {
         let name = &member.name;
         let ago = seconds(member, now);
         format!("{name} is down for {ago} s: {}", reason(member.evidence))
@@ -141,7 +142,7 @@ fn unlinked(one: &MemberStatus, other: &MemberStatus) -> String {
 /// Describes the members that are down and may be alive on the other side of a split.
 fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
     let mut found = Vec::new();
-    for evidence in [Evidence::Silence, Evidence::Answered] {
+    for evidence in Evidence::OF_RUNNING_PROCESS {
         let is_one = |member: &&MemberStatus| {
             member.state == MemberState::Down && member.evidence == evidence
         };
@@ -153,12 +154,6 @@ fn silent(here: &[&MemberStatus], now: SystemTime) -> Vec<String> {
         }
     }
     found
-}
-
-/// Returns true if a member is down and nothing shows that its process may be alive.
-fn has_ended(member: &MemberStatus) -> bool {
-    let alive = matches!(member.evidence, Evidence::Silence | Evidence::Answered);
-    member.state == MemberState::Down && !alive
 }
 
 fn seconds(member: &MemberStatus, now: SystemTime) -> u64 {

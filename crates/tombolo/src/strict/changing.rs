@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{
-    Declaration, DeclarationMismatch, DeclareError, Epochs, FIRST_LOGGED, MemberState, Reply,
-    RequestId, full_name,
+    Declaration, DeclarationMismatch, DeclareError, Epochs, FIRST_LOGGED, Reply, RequestId,
+    full_name,
 };
 use tombolo_platform::random;
 use tombolo_platform::timer::{sleep, timeout};
@@ -100,7 +100,7 @@ impl Strict {
     /// Returns the names of the other members that have not said goodbye.
     fn staying(&self) -> Vec<String> {
         let node = self.engine.driver().lock_for(None);
-        let staying = node.members().others().filter(|known| known.state != MemberState::Left);
+        let staying = node.members().others().filter(|known| !known.member.left);
         staying.map(|known| known.member.id.name.clone()).collect()
     }
 
@@ -165,7 +165,7 @@ impl Strict {
     fn left_uninformed(&self) -> Vec<String> {
         let node = self.engine.driver().lock_for(None);
         let has_dropped = !node.dropped().is_empty();
-        let left = node.members().others().filter(|known| known.state == MemberState::Left);
+        let left = node.members().others().filter(|known| known.member.left);
         let mut names: Vec<_> = left.map(|known| known.member.id.name.clone()).collect();
         drop(node);
         let has_no_seat = |name: &str| {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{MemberState, RequestId, TableId};
+use tombolo_core::{RequestId, TableId};
 use tombolo_raft::{Capture, Directory, Group, Host, Stage, Surroundings};
 
 /// Least number of writes that a recovery leaves out: more than a lost log had beyond this node's.
@@ -173,10 +173,10 @@ impl Host for Node {
         let members = node.members();
         // Those that return after a goodbye must not be a second majority.
         let counted = members.others().filter(|known| {
-            known.state != MemberState::Left
-                || engine.membership().can_keep_log(&known.member.id.name)
+            !known.member.left || engine.membership().can_keep_log(&known.member.id.name)
         });
-        let ended = members.others().filter(|known| known.has_surely_ended());
+        let ended =
+            members.others().filter(|known| node.liveness().has_surely_ended(&known.member.id));
         let catalog = strict.catalog.load();
         Surroundings {
             links: engine
@@ -186,7 +186,7 @@ impl Host for Node {
                 .map(|it| (it.peer.name.clone(), it.number))
                 .collect(),
             expected: engine.membership().expected().least.max(1 + counted.count()),
-            is_whole: members.others().all(|known| known.linked),
+            is_whole: members.others().all(|known| node.liveness().is_linked(&known.member.id)),
             ended: ended.map(|known| known.member.id.name.clone()).collect(),
             zones: engine.membership().zones(),
             retired: catalog.iter().flat_map(|it| &it.facts.retired).copied().collect(),

@@ -9,11 +9,11 @@ pub(super) const PREFIX: &[u8] = b"\0tombolo:>";
 
 /// The head of an envelope. Processes are named by their incarnations.
 #[derive(Serialize, Deserialize, PartialEq, Debug)]
-pub(super) enum Head<'a> {
-    /// The links of a process, in place of those with a lower version.
-    Links { of: u64, version: u64, to: Cow<'a, [u64]> },
+pub(super) struct Head<'a> {
+    /// All processes from the sender to the receiver.
+    pub(super) path: Cow<'a, [u64]>,
     /// A step of the stream between the first and the last process of `path`.
-    Routed { path: Cow<'a, [u64]>, step: Step },
+    pub(super) step: Step,
 }
 
 /// A step of a stream, whose items are numbered from 0.
@@ -63,16 +63,15 @@ mod tests {
 
     #[test]
     fn envelopes_are_encoded_as_the_protocol_describes_them() {
-        let routed = |step| Head::Routed { path: vec![7, 8].into(), step };
+        let routed = |step| Head { path: vec![7, 8].into(), step };
         let item = |kind| routed(Step::Item { number: 9, kind });
-        let heads: [(_, &[u8]); 7] = [
-            (Head::Links { of: 7, version: 300, to: vec![8].into() }, &[0, 7, 172, 2, 1, 8]),
-            (item(Kind::Message), &[1, 2, 7, 8, 0, 9, 0]),
-            (item(Kind::Control), &[1, 2, 7, 8, 0, 9, 1]),
-            (item(Kind::Gap { pattern: true }), &[1, 2, 7, 8, 0, 9, 2, 1]),
-            (item(Kind::Restart), &[1, 2, 7, 8, 0, 9, 3]),
-            (routed(Step::Probe { sent: 9, attempt: 5 }), &[1, 2, 7, 8, 1, 9, 5]),
-            (routed(Step::Ack { received: 9, failed: Some(5) }), &[1, 2, 7, 8, 2, 9, 1, 5]),
+        let heads: [(_, &[u8]); 6] = [
+            (item(Kind::Message), &[2, 7, 8, 0, 9, 0]),
+            (item(Kind::Control), &[2, 7, 8, 0, 9, 1]),
+            (item(Kind::Gap { pattern: true }), &[2, 7, 8, 0, 9, 2, 1]),
+            (item(Kind::Restart), &[2, 7, 8, 0, 9, 3]),
+            (routed(Step::Probe { sent: 9, attempt: 5 }), &[2, 7, 8, 1, 9, 5]),
+            (routed(Step::Ack { received: 9, failed: Some(5) }), &[2, 7, 8, 2, 9, 1, 5]),
         ];
         for (head, bytes) in heads {
             assert_eq!(postcard::to_stdvec(&head).unwrap(), bytes);

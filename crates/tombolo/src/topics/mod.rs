@@ -16,7 +16,6 @@ mod local;
 mod network;
 mod outbox;
 mod peer;
-mod routes;
 mod subscriber;
 
 pub use inbox::Published;
@@ -30,9 +29,9 @@ use bytes::Bytes;
 use envelope::Kind;
 use inbox::Inbox;
 use index::{Index, WEIGHT_LIMIT, check_name, read, weight, write};
+use outbox::Route;
 use parking_lot::{Mutex, RwLock};
 use peer::{Peer, Position, frame};
-use routes::Routes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -73,7 +72,8 @@ pub(crate) struct Topics {
     /// Sum of the weights of the subscriptions on this node.
     weight: AtomicUsize,
     local: RwLock<Index<Inboxes>>,
-    routes: Mutex<Routes>,
+    /// The route to each process in reach, as the failure detector has last reported it.
+    routes: Mutex<BTreeMap<u64, Route>>,
     /// The processes that were peers. As in a version vector, each keeps some bytes for ever.
     forgotten: Mutex<BTreeMap<u64, Position>>,
     peers: RwLock<Vec<Arc<Peer>>>,
@@ -93,7 +93,7 @@ impl Topics {
             memory: Arc::clone(memory),
             weight: 0.into(),
             local: RwLock::default(),
-            routes: Mutex::new(Routes::new(me)),
+            routes: Mutex::default(),
             forgotten: Mutex::default(),
             peers: RwLock::default(),
             roused: Arc::default(),
@@ -280,7 +280,7 @@ impl Topics {
 
     /// Ends all subscribers, because the node has ended.
     pub(crate) fn end(&self) {
-        self.reroute(Routes::end);
+        self.reroute(BTreeMap::clear);
         // Take the inboxes out of the lock first: a waker may run user code, which may use topics.
         let inboxes = std::mem::take(&mut *self.subscribers.lock());
         inboxes.values().for_each(|inbox| inbox.end());

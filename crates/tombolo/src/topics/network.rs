@@ -2,12 +2,12 @@
 
 use super::envelope::{Head, Kind, PREFIX, Step};
 use super::index::{Index, read};
+use super::outbox::Route;
 use super::peer::{FORGOTTEN_AFTER, Peer};
-use super::routes::{PROCESSES, Routes};
 use super::{Inboxes, Topics, subscribers_frame};
 use crate::mesh::link::Link;
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,24 +18,34 @@ use tombolo_wire::{Frame, LENGTH_BYTES};
 /// Interval of the upkeep while there is any.
 const ROUND: Duration = Duration::from_millis(50);
 
+/// Largest number of processes that a node keeps streams for.
+const MAX_PEERS: usize = 4_096;
+
 impl Topics {
-    pub(crate) fn linked(&self, link: &Arc<Link>) {
-        self.reroute(|routes| routes.linked(link));
+    /// Routes messages along the [`paths`](tombolo_core::Liveness::paths) of the failure detector.
+    pub(crate) fn set_paths(&self, paths: impl Iterator<Item = Vec<Incarnation>>) {
+        let route = |path: Vec<Incarnation>| {
+            let link = self.mesh.link(*path.get(1)?)?;
+            Some((path.last()?.0, Route { link, path: path.iter().map(|hop| hop.0).collect() }))
+        };
+        // A link may have ended before the failure detector knows. New paths follow in a moment.
+        // The old routes stay until then, because a message without a route cuts off subscribers.
+        let Some(found) = paths.map(route).collect::<Option<BTreeMap<_, _>>>() else { return };
+        self.reroute(|routes| {
+            if !self.mesh.has_ended() {
+                *routes = found;
+            }
+        });
     }
 
-    pub(crate) fn unlinked(&self, link: &Link) {
-        self.reroute(|routes| routes.unlinked(link.incarnation.0));
-    }
-
-    /// Changes the links, and gives each process its route.
-    pub(super) fn reroute(&self, change: impl FnOnce(&mut Routes)) {
+    /// Applies `change` to the routes, and gives each process its route.
+    pub(super) fn reroute(&self, change: impl FnOnce(&mut BTreeMap<u64, Route>)) {
         let local = read(&self.local);
         let mut routes = self.routes.lock();
         change(&mut routes);
-        let Some(mut found) = routes.changed() else { return };
-        found.keys().for_each(|process| self.meet(&local, *process));
+        routes.keys().for_each(|process| self.meet(&local, *process));
         let peers = self.peers.read().clone();
-        peers.iter().for_each(|peer| peer.set_route(found.remove(&peer.process)));
+        peers.iter().for_each(|peer| peer.set_route(routes.get(&peer.process).cloned()));
         self.roused.notify_one();
         self.mesh.schedule_flush();
     }
@@ -53,7 +63,7 @@ impl Topics {
     /// it misses no change of a subscription.
     fn meet(&self, local: &Index<Inboxes>, process: u64) {
         let mut forgotten = self.forgotten.lock();
-        if self.peer(process).is_some() || self.peers.read().len() >= PROCESSES {
+        if self.peer(process).is_some() || self.peers.read().len() >= MAX_PEERS {
             return;
         }
         let before = forgotten.remove(&process);
@@ -68,41 +78,25 @@ impl Topics {
     /// Takes in a frame of a link's topics lane. `None` if it is malformed, or of another lane.
     pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
         let Frame::Published { topic, message } = frame else { return None };
-        let head = postcard::from_bytes(topic.strip_prefix(PREFIX)?).ok()?;
-        self.on_envelope(link, head, message)
-    }
-
-    fn on_envelope(&self, link: &Link, head: Head<'_>, bytes: &[u8]) -> Option<()> {
-        match head {
-            Head::Links { of, version, to } => {
-                self.routes.lock().learn(of, version, to.into_owned());
-                self.roused.notify_one();
-            }
-            Head::Routed { ref path, step } => {
-                let here = path.iter().position(|process| *process == self.me)?;
-                // This also refuses a path with a circle.
-                path[..here].last().filter(|from| **from == link.incarnation.0)?;
-                let Some(next) = path.get(here + 1) else {
-                    return self.on_step(path[0], step, bytes);
-                };
-                // The sender repeats what a relay drops.
-                if let Some(onward) = self.mesh.link(Incarnation(*next)) {
-                    onward.publish(head.packet(bytes));
-                    self.mesh.schedule_flush();
-                }
-            }
+        let head: Head<'_> = postcard::from_bytes(topic.strip_prefix(PREFIX)?).ok()?;
+        let here = head.path.iter().position(|process| *process == self.me)?;
+        // This also refuses a path with a circle.
+        head.path[..here].last().filter(|from| **from == link.incarnation.0)?;
+        let Some(next) = head.path.get(here + 1) else {
+            return self.on_step(head.path[0], head.step, message);
+        };
+        // The sender repeats what a relay drops.
+        if let Some(onward) = self.mesh.link(Incarnation(*next)) {
+            onward.publish(head.packet(message));
+            self.mesh.schedule_flush();
         }
         Some(())
     }
 
     fn on_step(&self, from: u64, step: Step, bytes: &[u8]) -> Option<()> {
-        let peer = self.peer(from).or_else(|| {
-            // The links that lead to the sender may have come just now.
-            self.reroute(|_| {});
-            self.peer(from)
-        });
         let mut taken = Some(());
-        if let Some(peer) = peer {
+        // A step may arrive before the gossip about its sender. The sender then repeats the step.
+        if let Some(peer) = self.peer(from) {
             peer.on_step(step, bytes, |kind| taken = self.on_item(&peer, kind, bytes));
         }
         taken
@@ -145,8 +139,7 @@ impl Topics {
     pub(crate) async fn settled(&self) {
         let mut asked = BTreeSet::new();
         loop {
-            // An answer comes behind the links of its sender, which may lead to further processes.
-            self.reroute(|_| {});
+            // Further processes may have come into reach during the previous round.
             let mut peers = self.peers.read().clone();
             peers.retain(|peer| peer.is_in_reach() && asked.insert(peer.process));
             if peers.is_empty() {
@@ -169,12 +162,10 @@ impl Topics {
         self.peers.read().iter().map(|peer| peer.outbox.lock().message_bytes()).max().unwrap_or(0)
     }
 
-    /// Follows the links of other nodes, and asks for acknowledgements, while the node runs.
+    /// Forgets lost peers, and asks for acknowledgements, while the node runs.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.forget(Instant::now());
-            self.reroute(|_| {});
-            self.routes.lock().pass_on();
             let peers = self.peers.read().clone();
             let probed = peers.into_iter().filter(|peer| peer.outbox.lock().probe()).count();
             self.mesh.schedule_flush();
@@ -187,19 +178,21 @@ impl Topics {
 
     /// Frees the memory of the peers that are [given up](Peer::give_up).
     pub(crate) fn forget(&self, now: Instant) {
-        let mut routes = self.routes.lock();
+        let routes = self.routes.lock();
         let mut forgotten = self.forgotten.lock();
         let mut given_up = Vec::new();
         self.peers.write().retain(|peer| {
-            let is_in_reach = peer.is_in_reach();
             let Some(position) = peer.give_up(now) else { return true };
-            routes.forget(peer.process, is_in_reach);
             forgotten.insert(peer.process, position);
             given_up.push(peer.process);
             false
         });
         drop((forgotten, routes));
-        given_up.into_iter().for_each(|process| self.end_source(process, true));
+        given_up.iter().for_each(|process| self.end_source(*process, true));
+        if !given_up.is_empty() {
+            // A process that is still in reach gets new streams.
+            self.reroute(|_| {});
+        }
     }
 }
 

@@ -1,9 +1,10 @@
 //! The sending end of the stream to one process: go-back-N, over a route that may change.
 
 use super::envelope::{Head, Kind, Step};
-use super::routes::Route;
+use crate::mesh::link::Link;
 use bytes::Bytes;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// Bytes of items that are sent ahead of the acknowledgements. This bounds what a relay holds.
 pub(super) const WINDOW: usize = 4 << 20;
@@ -14,6 +15,21 @@ pub(super) type Subscription = (bool, Bytes);
 /// Returns the bytes of memory that an item with this content takes.
 pub(super) fn size(bytes: &[u8]) -> usize {
     bytes.len() + 96
+}
+
+/// The way to a process.
+#[derive(Clone)]
+pub(super) struct Route {
+    /// The link of the first hop.
+    pub(super) link: Arc<Link>,
+    /// All processes on the way, with both ends.
+    pub(super) path: Vec<u64>,
+}
+
+impl PartialEq for Route {
+    fn eq(&self, other: &Route) -> bool {
+        Arc::ptr_eq(&self.link, &other.link) && self.path == other.path
+    }
 }
 
 /// The items that a process has not acknowledged. The caller flushes what it queues on a link.
@@ -127,7 +143,7 @@ impl Outbox {
     /// Sends a step, if the process is in reach. It may be lost on its way.
     pub(super) fn send(&self, step: Step, bytes: &[u8]) {
         if let Some(Route { link, path }) = &self.route {
-            link.publish(Head::Routed { path: path[..].into(), step }.packet(bytes));
+            link.publish(Head { path: path[..].into(), step }.packet(bytes));
         }
     }
 

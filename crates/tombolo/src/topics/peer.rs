@@ -2,8 +2,7 @@
 
 use super::envelope::{Kind, Step};
 use super::index::{Index, WEIGHT_LIMIT, read, write};
-use super::outbox::{Outbox, Subscription, WINDOW, size};
-use super::routes::Route;
+use super::outbox::{Outbox, Route, Subscription, WINDOW, size};
 use crate::memory::{Account, Memory};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};

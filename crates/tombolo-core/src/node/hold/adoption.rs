@@ -166,7 +166,7 @@ impl<T: Tables> Holding<'_, T> {
             && !self.is_filling(id)
             && self.holds.peers(id).any(|peer| self.holds.is_apart(peer, id))
             && !self.holds.peers(id).any(fits)
-            && members.all(|member| is_met(member) || cx.members.has_ended(member))
+            && members.all(|member| is_met(member) || cx.liveness.has_ended(member))
     }
 
     /// Forgets the adopted writes that will not arrive, and all once every linked peer has them.

@@ -94,9 +94,6 @@ impl<T: Tables> Node<T> {
             Event::Answered { table, id, attempt, reply } => {
                 leaders.on_reply(cx, now, table, (id, attempt), reply);
             }
-            Event::Heard { id, address, up } => {
-                membership.on_heard(cx, replication, now, (id, address), up);
-            }
             Event::Discovered { addresses, complete } => {
                 membership.on_discovered(now, addresses, complete);
             }
@@ -109,11 +106,8 @@ impl<T: Tables> Node<T> {
                     cx.catalog.with(*id, |table| table.hear(from, now));
                 }
             }
-            Event::Silent { peer, is_silent } => {
-                cx.links.set_silent(peer, is_silent);
-                cx.spread_doubts();
-            }
-            Event::Woken => cx.paths.forgive(),
+            Event::LinksSampled(samples) => cx.on_links_sampled(now, &samples),
+            Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer } => {
                 cx.attention.awake().iter().for_each(|id| leaders.ask_again(now, peer, *id));
             }
@@ -126,10 +120,10 @@ impl<T: Tables> Node<T> {
     }
 
     fn on_unlinked(&mut self, now: Millis, id: &NodeId, closed: bool) {
-        if !self.cx.unlink(now, id) {
+        if !self.cx.unlink(now, id, closed) {
             return;
         }
-        self.membership.on_unlinked(&mut self.cx, &mut self.replication, now, id, closed);
+        self.membership.on_unlinked(&mut self.cx, &mut self.replication, now, id);
         let peer = id.incarnation();
         self.replication.end_syncs(peer);
         self.logged.forget(peer);
@@ -207,14 +201,12 @@ impl<T: Tables> Node<T> {
             }
             Message::AskClock { asked } => cx.clocks.on_ask(now, from, asked, &mut cx.effects),
             Message::Clock { asked, wall } => cx.clocks.on_answer(now, from, asked, wall),
-            // The membership protocol runs beside the core.
-            Message::Swim(_) => {}
         }
     }
 
     fn on_tick(&mut self, now: Millis, wall: Millis) {
-        self.membership.judge(&mut self.cx, &mut self.replication, now);
-        self.trust_paths(now);
+        self.membership.advance(&mut self.cx, &mut self.replication, now);
+        self.end_flapping(now);
         self.meetings.tick(&self.cx, &self.replication, now);
         // Before the probes: a write is a reason to probe every peer.
         self.cx.wake_stirred();
@@ -233,9 +225,9 @@ impl<T: Tables> Node<T> {
         }
     }
 
-    /// Makes writers wait again for the doubted peers that have caught up.
-    fn trust_paths(&mut self, now: Millis) {
-        let Context { paths, links, catalog, .. } = &mut self.cx;
+    /// Makes writers wait again for the flapping peers that have caught up.
+    fn end_flapping(&mut self, now: Millis) {
+        let Context { liveness, catalog, .. } = &mut self.cx;
         let has_caught_up = |peer| {
             catalog.iter().all(|(id, known)| {
                 // Tables that are kept apart or declared differently send the peer nothing.
@@ -245,7 +237,7 @@ impl<T: Tables> Node<T> {
                         && catalog.with(id, |table| table.has_caught_up(peer))
             })
         };
-        if paths.trust(now, links, has_caught_up) {
+        if liveness.end_flapping(now, has_caught_up) {
             self.cx.spread_doubts();
         }
     }

@@ -39,7 +39,7 @@ impl<T: Tables> Node<T> {
     }
 
     /// Returns true if a table of a node that has joined is not open yet. It does not wait for the
-    /// declaration of a peer that the host [reports as silent](crate::Event::Silent).
+    /// declaration of a peer that is [unresponsive](crate::PeerState::Unresponsive).
     pub fn is_opening(&self) -> bool {
         let is_closed = |id: &TableId| self.cx.catalog.get(*id).is_some_and(|it| !it.writable);
         self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_closed)
@@ -136,7 +136,8 @@ impl<T: Tables> Node<T> {
             // A peer sends its join state after all its declarations, so until then it may have the
             // table. A peer that sends nothing at all loses its link.
             let since = link.since.max(known.created);
-            let may_declare = now.since(since) < self.cx.settings.patience && !link.is_silent();
+            let may_declare = now.since(since) < self.cx.settings.patience
+                && !self.cx.liveness.is_unresponsive(peer);
             link.join.is_none() || !has_declared && may_declare
         })
     }

@@ -3,14 +3,14 @@
 use super::Node;
 use crate::clock::ClusterClock;
 use crate::id::{Incarnation, NodeId, TableId};
-use crate::members::{Known, MemberState, Members};
+use crate::liveness::Liveness;
+use crate::members::Members;
 use crate::message::{Dropped, JoinState, Message};
 use crate::node::catalog::Declared;
 use crate::node::host::Tables;
 use crate::node::view::{LinkView, TableView, Unshared};
 use crate::replica::Sweep;
 use crate::time::Millis;
-use alloc::string::String;
 use alloc::vec::Vec;
 
 impl<T: Tables> Node<T> {
@@ -22,6 +22,11 @@ impl<T: Tables> Node<T> {
     /// The members of the cluster.
     pub fn members(&self) -> &Members {
         &self.cx.members
+    }
+
+    /// The failure detector, which knows the state of each member.
+    pub fn liveness(&self) -> &Liveness {
+        &self.cx.liveness
     }
 
     /// The node's progress in joining a cluster.
@@ -37,10 +42,9 @@ impl<T: Tables> Node<T> {
     /// Returns true if ticks may come at longer intervals: the tables are at rest, and each member
     /// is linked or is known to be gone.
     pub fn is_at_rest(&self) -> bool {
-        let missed = |known: &Known| known.state == MemberState::Up && !known.linked;
         self.cx.join.has_joined()
             && self.cx.attention.awake().is_empty()
-            && !self.cx.members.others().any(missed)
+            && !self.cx.liveness.is_unsettled()
             && self.membership.dials().is_patient()
     }
 
@@ -78,14 +82,6 @@ impl<T: Tables> Node<T> {
     pub fn link_views(&self) -> Vec<LinkView> {
         let links = self.cx.links.iter();
         links.map(|(_, link)| LinkView { peer: link.peer.clone(), since: link.since }).collect()
-    }
-
-    /// The live peers that no writer waits for, and how often their links broke.
-    pub fn doubted_peers(&self) -> Vec<(String, u32)> {
-        let is_up =
-            |name| self.cx.members.named(name).is_some_and(|it| it.state == MemberState::Up);
-        let doubted = self.cx.paths.breaks_of_doubted().filter(|(name, _)| is_up(*name));
-        doubted.map(|(name, breaks)| (name.into(), breaks)).collect()
     }
 
     /// The time that the node goes by, and the clocks that it is derived from.
@@ -227,7 +223,7 @@ impl<T: Tables> Node<T> {
     pub fn drop_shared(&self, unshared: &mut Unshared) {
         if self.cx.links.is_empty() {
             // A link that broke may be up again in a moment.
-            let is_up = self.cx.members.others().any(|known| known.state == MemberState::Up);
+            let is_up = self.cx.liveness.is_unsettled();
             unshared.retain(|_, _| is_up);
             return;
         }

@@ -126,7 +126,8 @@ fn awaits_neighbour(cx: &Context<impl Tables>, now: Millis) -> bool {
         Some(JoinState::Searching) => now.since(link.since) < 2 * cx.settings.patience,
         Some(JoinState::Joined) | None => false,
     };
+    let is_responsive = |link: &Link| !cx.liveness.is_unresponsive(link.peer.incarnation());
     let mut near = cx.links.iter().map(|(_, link)| link).filter(|link| !link.is_far);
     !cx.join.has_joined()
-        && near.any(|link| link.peer < cx.settings.id && !link.is_silent() && goes_first(link))
+        && near.any(|link| link.peer < cx.settings.id && is_responsive(link) && goes_first(link))
 }

@@ -69,7 +69,10 @@ impl Replicated {
             }
         }
         let may_bring_it = |other: &Incarnation| {
-            let link = cx.links.get(*other).filter(|link| *other != peer && !link.is_silent());
+            let link = cx
+                .links
+                .get(*other)
+                .filter(|_| *other != peer && !cx.liveness.is_unresponsive(*other));
             link.is_some_and(|link| link.is_far || !is_filled)
         };
         let mut others = self.peers().filter(may_bring_it);

@@ -9,7 +9,6 @@
 //! - `alter a players policy=newest`: an operator alters it there.
 //! - `approve a players`, `choose a players`: an operator joins what is kept apart, or lets the
 //!   word of `a`'s island count.
-//! - `gives-up a b`, `hears a b`: what the membership protocol tells `a` of the process `b`.
 //! - `clock a 5000`: the wall clock of `a` is that many milliseconds ahead.
 //! - `link a b`, `unlink a b`: the link comes up, its handshake done; it breaks.
 //! - `dial-fails a b`: nobody answers `a` at that address.

@@ -163,8 +163,7 @@ impl Names {
             Message::Dropped(_)
             | Message::Released
             | Message::AskClock { .. }
-            | Message::Clock { .. }
-            | Message::Swim(_) => {
+            | Message::Clock { .. } => {
                 unreachable!("no dialogue shows it")
             }
         }
@@ -309,7 +308,12 @@ impl Names {
         let links = list(links.iter().map(|link| label(&link.peer)));
         let known = process.node.members().others();
         let known = list(known.map(|known| {
-            format!("[{} {:?}]", label(&known.member.id), known.state).to_lowercase()
+            format!(
+                "[{} {:?}]",
+                label(&known.member.id),
+                process.node.liveness().report(&known.member).state
+            )
+            .to_lowercase()
         }));
         let mut lines = vec![format!("linked to {links}; members {known}")];
         for id in process.tables() {

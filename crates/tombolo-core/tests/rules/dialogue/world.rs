@@ -52,8 +52,6 @@ impl World {
             ["alter", name, table, ref how @ ..] => self.alter(name, table, declared(how)),
             ["approve", name, table] => self.decide(name, |now, node| node.approve(now, table)),
             ["choose", name, table] => self.decide(name, |now, node| node.choose(now, table)),
-            ["gives-up", name, peer] => self.heard(name, peer, false),
-            ["hears", name, peer] => self.heard(name, peer, true),
             ["clock", name, ahead] => self.node(name).ahead = number(ahead),
             ["link", a, b] => self.link(a, b),
             ["unlink", a, b] => self.unlink(a, b),
@@ -155,12 +153,6 @@ impl World {
         }
     }
 
-    /// The membership protocol speaks to a node of the newest process of a name.
-    fn heard(&mut self, name: &str, peer: &str, up: bool) {
-        let id = NodeId { name: peer.to_string(), started: self.started[peer] };
-        self.event(name, Event::Heard { id, address: peer.to_string(), up });
-    }
-
     /// The link comes up on both sides; each side's handshake brought the members that the other
     /// knew before.
     fn link(&mut self, a: &str, b: &str) {
@@ -259,6 +251,8 @@ impl World {
                     process.fan_out.insert((table, to));
                     self.send(name, to, Packet::Message(Message::Attach { table, seq }));
                 }
+                Effect::CloseLink { .. } => unreachable!("no dialogue samples a link"),
+                Effect::PathsChanged => {}
                 Effect::Dial { address } => {
                     self.tell(name, &format!("dials {address}"));
                     self.node(name).dialling.insert(address);

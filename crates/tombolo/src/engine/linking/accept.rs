@@ -106,7 +106,7 @@ async fn lane(
     parts: &Arc<Parts>,
     stream: Stream,
 ) -> Result<(), HandshakeError> {
-    crate::mesh::tune(&stream, engine.links.detector().tcp_timeout());
+    crate::mesh::tune(&stream, engine.links.timeouts().tcp_timeout());
     let admit = |hello: &Hello| engine.admission.admit(&engine.driver, &engine.links, hello);
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);

@@ -159,7 +159,7 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, Handsha
         io::ErrorKind::ConnectionRefused => HandshakeError::Closed(error),
         _ => unreachable(error.to_string()),
     })?;
-    crate::mesh::tune(&stream, engine.links.detector().tcp_timeout());
+    crate::mesh::tune(&stream, engine.links.timeouts().tcp_timeout());
     Ok(stream)
 }
 

@@ -53,10 +53,6 @@ impl Engine {
         // Before `Linked`, so that the peer knows the strict tables before it opens others.
         self.links.greet_strict(&link);
         self.handle(Event::Linked { peer: link.peer.clone(), site, members });
-        self.with_swim(|swim| swim.announce_to(&link.peer, &address));
-        self.links.topics().linked(&link);
-        // Unlock only now. Otherwise a newer link could replace this one before `topics` knows it,
-        // and `topics` would keep the old link for ever.
         drop(linking);
         self.spawn_link(&link, incoming);
     }
@@ -146,7 +142,7 @@ impl Engine {
     }
 
     fn end_link(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
-        let why = link.explain(why, self.links.detector().silence_timeout);
+        let why = link.explain(why, self.links.timeouts().silence_timeout);
         tracing::info!(peer = link.peer.name, why, "the link is down");
         self.membership.downs().link_ended(
             &link.peer.name,
@@ -154,16 +150,8 @@ impl Engine {
             link.counters.fresh.load(Relaxed),
         );
         // The link may have made this node sure since the last tick.
-        self.membership.check_unsure(&self.driver, &self.links);
+        self.membership.check_unsure(&self.driver);
         self.links.remove(link);
-        // A newer process of this name may be linked already, and the membership protocol knows
-        // links by name.
-        if self.mesh().named(&link.peer.name).is_none() {
-            self.with_swim(|swim| {
-                swim.unlinked(&link.peer.name);
-                Ok(())
-            });
-        }
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
         // still needed to tell waiting writers which peers have their writes.
         if !self.mesh().has_ended() {

@@ -139,7 +139,9 @@ impl Driver {
         let address = address.to_string();
         let node = self.lock();
         let mut others = node.members().others();
-        let known = others.find(|known| known.linked && known.member.address == address)?;
+        let known = others.find(|known| {
+            known.member.address == address && node.liveness().is_linked(&known.member.id)
+        })?;
         Some(known.member.id.clone())
     }
 }

@@ -142,7 +142,7 @@ impl Input {
             return Err(LaneError::Closed);
         }
         link.counters.bytes_in.fetch_add(count as u64, Relaxed);
-        link.counters.heard.store(steady().0, Relaxed);
+        link.activity.note_received(steady());
         Ok(count)
     }
 

@@ -3,7 +3,7 @@
 mod backlog;
 pub(super) mod input;
 
-use crate::clock::{millis, steady};
+use crate::clock::millis;
 use crate::engine::Engine;
 use crate::mesh::link::{Link, ReadingEnd};
 use crate::patience::give_way;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 use tombolo_core::{
-    Arrival, AtomicMessage, Dot, Event, Incarnation, Message, Millis, OpRef, SyncBody, TableId,
+    Arrival, AtomicMessage, Dot, Event, Incarnation, Message, OpRef, SyncBody, TableId,
 };
 use tombolo_wire::{Frame, LENGTH_BYTES};
 
@@ -82,10 +82,10 @@ async fn read_data(
             Ok(false) => continue,
             Err(error) => return error,
         }
-        let now = Millis(link.counters.heard.load(Relaxed));
-        link.counters.heard_data.store(now.0, Relaxed);
+        let now = link.activity.received();
+        link.activity.note_data_received(now);
         if now.since(*arriving.get_or_insert(now))
-            >= millis(engine.links.detector().clock_interval())
+            >= millis(engine.links.timeouts().heartbeat_interval())
         {
             arriving = Some(now);
             link.say_busy();
@@ -138,7 +138,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
                 Frame::Ping { sent } => {
                     // A peer that has paused serves clients once it has the answer. So writers
                     // must wait for it again by then.
-                    engine.judge_silence(link, steady());
+                    engine.before_answering_ping(link);
                     link.say_fresh(sent);
                     answers = true;
                     continue;
@@ -277,13 +277,6 @@ fn on_frame(
             if engine.table(table).is_some_and(|table| table.access().leads()) =>
         {
             engine.serve(table, link.incarnation, request);
-        }
-        Frame::Message(Message::Swim(packet)) => {
-            let report = |event| engine.handle(event);
-            engine
-                .membership
-                .receive(&engine.links, report, &packet)
-                .map_err(LaneError::Unreadable)?;
         }
         Frame::Taken { bytes } => {
             if link.in_flight.taken(bytes) {

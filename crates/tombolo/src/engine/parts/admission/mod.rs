@@ -81,8 +81,8 @@ impl Admission {
             return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
         }
         if let Some(known) = node.members().named(&id.name) {
-            // Only a live link proves that the name is taken. The membership protocol still counts
-            // a killed process as up when its successor arrives.
+            // Only a live link proves that the name is taken. A killed process may still count as
+            // up when its successor arrives.
             if let Some(link) = links.mesh().named(&id.name).filter(|link| link.peer != *id) {
                 let silent = link.silent_millis();
                 return Err(taken(link.peer.started, &known.member.address, silent));
@@ -134,7 +134,7 @@ impl Admission {
                 *last = Instant::now();
                 // The process that has the name may be dead, with links that its peers have not
                 // given up yet.
-                let is_over = first.elapsed() >= links.detector().name_patience();
+                let is_over = first.elapsed() >= links.timeouts().name_taken_timeout();
                 is_over.then(|| StopReason::NameTaken(refusal.to_string()))
             }
             Refusal::Superseded { by, .. } => {

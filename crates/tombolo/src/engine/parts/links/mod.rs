@@ -7,22 +7,16 @@ use crate::engine::parts::tables::Tables;
 use crate::mesh::Mesh;
 use crate::mesh::link::Link;
 use crate::mesh::throttle::Throttle;
-use crate::swim::detector::Detector;
 use crate::table::Common;
 use crate::topics::Topics;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use tombolo_core::Incarnation;
+use tombolo_core::{Incarnation, LivenessTimeouts};
 use tombolo_status::Latencies;
 
 /// Maximum number of refused tables that the status lists for each peer.
 const KEPT_TABLES: usize = 32;
-
-/// Time after which a link is given up whose data lane has bytes to send and writes none. The
-/// control lane may still work: a firewall may have dropped the state of one connection only.
-const STALL: Duration = Duration::from_secs(10);
 
 /// The strict tables of a node, as its links see them.
 pub(crate) trait StrictEnd: Send + Sync {
@@ -39,7 +33,7 @@ pub(crate) struct Links {
     /// Publish/subscribe state of this node and its peers.
     topics: Arc<Topics>,
     /// Intervals and timeouts of the failure detector.
-    detector: Detector,
+    timeouts: LivenessTimeouts,
     /// Limit on the bandwidth of syncs, if there is one.
     throttle: Option<Throttle>,
     /// Latencies from the arrival of remote writes until they are applied to the tables.
@@ -53,14 +47,14 @@ impl Links {
     pub(in crate::engine) fn new(
         me: Incarnation,
         common: &Common,
-        detector: Detector,
+        timeouts: LivenessTimeouts,
         throttle: Option<Throttle>,
     ) -> Links {
-        assert!(detector.is_sound(), "the builder has checked the detector");
+        assert!(timeouts.is_valid(), "the builder has checked the timeouts");
         Links {
             mesh: Arc::clone(&common.mesh),
             topics: Arc::new(Topics::new(me.0, &common.mesh, &common.memory)),
-            detector,
+            timeouts,
             throttle,
             applied: Latencies::default(),
             refused_tables: Mutex::default(),
@@ -76,8 +70,8 @@ impl Links {
         &self.topics
     }
 
-    pub(crate) fn detector(&self) -> &Detector {
-        &self.detector
+    pub(crate) fn timeouts(&self) -> &LivenessTimeouts {
+        &self.timeouts
     }
 
     /// Sets the receiver of the messages about strict tables.
@@ -118,34 +112,11 @@ impl Links {
         // Dropping the link would not close its sockets: a table that is still read after the node
         // has ended holds its links.
         link.shut();
-        self.topics.unlinked(link);
-    }
-
-    /// Returns the reason to give up a link on which nothing arrives, or whose peer takes no bytes.
-    pub(in crate::engine) fn failure_of(&self, link: &Link) -> Option<String> {
-        let detector = &self.detector;
-        // In a large cluster at rest, a healthy peer is silent until its turn comes.
-        let silent = link.silent_millis();
-        if Duration::from_millis(silent) >= detector.silence_timeout
-            && Duration::from_millis(link.overdue_millis()) >= detector.answer_timeout()
-        {
-            return Some(format!("nothing was heard for {silent} ms"));
-        }
-        let stalled = link.data.stalled();
-        if link.excuse.holds() {
-            return None;
-        }
-        if link.data_silence() >= STALL + detector.silence_timeout
-            && Duration::from_millis(link.unanswered_millis()) >= STALL
-        {
-            return Some("the data lane brings nothing that can be read".to_owned());
-        }
-        (stalled >= STALL).then(|| "the data lane takes nothing".to_owned())
     }
 
     /// Notes that the messages of a link are late, because one of its nodes is busy.
     pub(in crate::engine) fn excuse(&self, link: &Link) {
-        self.mesh.excuse(link, self.detector.silence_timeout);
+        self.mesh.excuse(link, self.timeouts.silence_timeout);
     }
 
     /// Tells the subscribers that a process has ended, and publishes no more.

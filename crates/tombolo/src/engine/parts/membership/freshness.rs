@@ -7,7 +7,7 @@ use crate::engine::parts::links::Links;
 use crate::table::RawTable;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tombolo_core::{Incarnation, MemberState};
+use tombolo_core::Incarnation;
 use tombolo_status::{Freshness, MemberFreshness};
 
 /// Milliseconds for which peers are pinged often after the program asked for the age of the data.
@@ -104,7 +104,7 @@ impl Membership {
 
     fn peers(&self, driver: &Driver, links: &Links) -> Vec<Peer> {
         let node = driver.lock();
-        let others = node.members().others().filter(|known| known.state != MemberState::Left);
+        let others = node.members().others().filter(|known| !known.member.left);
         let peers = others.map(|known| {
             let id = &known.member.id;
             let linked =

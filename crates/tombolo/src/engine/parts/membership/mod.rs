@@ -1,28 +1,21 @@
-//! The other members as this node sees them: up or down, how fresh their data is, and whether
-//! enough of them are there.
+//! What follows from the states of the members: how fresh their data is, whether enough of them are
+//! linked, and the history of those that went down. The states themselves are kept by
+//! [`Liveness`](tombolo_core::Liveness).
 
 mod down_history;
 mod freshness;
 pub(crate) mod presence;
-mod protocol;
 
 use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
 use crate::engine::parts::tables::Tables;
 use crate::mesh::handshake::Local;
 use crate::mesh::profile::Profile;
-use crate::swim::{Swim, Token};
 use down_history::DownHistory;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::time::Instant;
-use tombolo_platform::random;
-
-/// Timers that the membership protocol has requested.
-pub(in crate::engine) type Timers = UnboundedReceiver<(Instant, Token)>;
 
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
@@ -44,10 +37,8 @@ pub(crate) enum Past {
     Outdated,
 }
 
-/// The membership protocol, and what this node concludes about the other members.
+/// What this node concludes about the other members.
 pub(crate) struct Membership {
-    swim: Mutex<Swim>,
-    swim_timers: UnboundedSender<(Instant, Token)>,
     /// History of the nodes that went down, with the reasons.
     down_history: DownHistory,
     expected: Expected,
@@ -65,21 +56,12 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
-    pub(in crate::engine) fn new(
-        local: &Local,
-        links: &Links,
-        expected: Expected,
-        past: Past,
-    ) -> (Membership, Timers) {
+    pub(in crate::engine) fn new(local: &Local, expected: Expected, past: Past) -> Membership {
         assert!(
             (1..=expected.least).contains(&expected.named),
             "a cluster has the nodes that are named"
         );
-        let (swim_timers, timers) = unbounded_channel();
-        let swim = Swim::new(&local.id, &local.address, links.detector().swim(), random());
-        let membership = Membership {
-            swim: Mutex::new(swim),
-            swim_timers,
+        Membership {
             down_history: DownHistory::default(),
             expected,
             past,
@@ -88,8 +70,7 @@ impl Membership {
             sites: Mutex::new([(local.id.name.clone(), local.profile.site().to_owned())].into()),
             was_cut_off: AtomicBool::new(false),
             freshness_read: AtomicU64::new(0),
-        };
-        (membership, timers)
+        }
     }
 
     pub(crate) fn expected(&self) -> Expected {
@@ -151,13 +132,13 @@ impl Membership {
 
     /// Returns true while the cluster may have tables that this node has not heard of. That ends
     /// once it is synced with a majority, or with all nodes that run unless its disk may be lost.
-    pub(crate) fn check_unsure(&self, driver: &Driver, links: &Links) -> bool {
+    pub(crate) fn check_unsure(&self, driver: &Driver) -> bool {
         if !self.is_unsure.load(Relaxed) {
             return false;
         }
         let node = driver.lock();
         let all = self.expected.least.max(1 + node.members().awaited().len());
-        let has_majority = 2 * (1 + links.mesh().links().len()) > all;
+        let has_majority = 2 * (1 + node.liveness().linked().count()) > all;
         let has_all = self.past == Past::Outdated && !node.may_miss_nodes();
         let is_unsure = !has_majority && !has_all
             || node.table_views().iter().any(|view| !view.missing.is_empty());
@@ -184,8 +165,11 @@ impl Membership {
             let peers = self.watch_freshness(driver, links, &tables.synced()).members;
             let synced = peers.into_iter().filter(|peer| peer.reachable && peer.age.is_some());
             synced.map(|peer| peer.node).collect()
+        } else if links.mesh().has_ended() {
+            // A node that has stopped no longer tells its failure detector that links end.
+            Vec::new()
         } else {
-            links.mesh().links().iter().map(|link| link.peer.name.clone()).collect()
+            driver.lock_for(None).liveness().linked().map(|peer| peer.name.clone()).collect()
         };
         present.push(me.to_owned());
         let absent: Vec<&str> =

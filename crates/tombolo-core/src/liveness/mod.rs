@@ -1,0 +1,639 @@
+//! Failure detection: the one state machine that decides whether another node is alive.
+//!
+//! A node that stops answering may have crashed, may be suspended, or may run on the other side of
+//! a network partition. The parts of Tombolo must react at different speeds. A writer should stop
+//! waiting for the node within a second, but the node's records should be hidden only once no other
+//! node reaches it either. If each part judged for itself, the parts could disagree. [`Liveness`]
+//! therefore keeps one [`PeerState`] for each process, and everything else asks for that state.
+//! `docs/liveness.md` describes the same machine for operators.
+//!
+//! # States
+//!
+//! | state | meaning | reported as |
+//! |---|---|---|
+//! | `Connected` | This node has a link to the peer, and the peer answers. | up |
+//! | `Unresponsive` | The link is open, but a probe is overdue. Writers skip the peer. | up |
+//! | `Indirect` | There is no link, but a path of links leads through other nodes. | up |
+//! | `Suspect` | The last path was lost a moment ago, and may come back. | up |
+//! | `Unreachable` | There is no path. The process may run behind a partition. | down |
+//! | `Ended` | There is no path, and the peer's port is closed or the peer said goodbye. | down |
+//!
+//! Two flags complete the state. A peer that said goodbye is reported as `left` in every state. A
+//! peer whose links keep breaking is *flapping* (see [`flapping`]).
+//!
+//! # Inputs and transitions
+//!
+//! | input | from | to |
+//! |---|---|---|
+//! | a link comes up | any | `Connected` |
+//! | a [`LinkSample`] shows an overdue probe | `Connected` | `Unresponsive` |
+//! | a sample shows that bytes have arrived | `Unresponsive` | `Connected` |
+//! | a sample shows a [`LinkFailure`] | `Connected`, `Unresponsive` | the driver closes the link |
+//! | the link ends | `Connected`, `Unresponsive` | `Indirect` or `Suspect` |
+//! | the members' lists of links contain a path | any without a link | `Indirect` |
+//! | the lists no longer contain a path | `Indirect` | `Suspect` |
+//! | the suspicion times out | `Suspect` | `Unreachable` |
+//! | a dial is refused, or the peer said goodbye | `Suspect`, `Unreachable` | `Ended` |
+//! | a process answers a dial, but does not link | `Ended` without a goodbye | `Unreachable` |
+//! | this process was paused | `Suspect` | `Suspect`, for longer by the pause |
+//!
+//! A member that this node has only heard of begins as `Unreachable`. [`LivenessTimeouts`] has all
+//! the timeouts.
+//!
+//! # Example
+//!
+//! Nodes A, B and C are fully linked, with the default timeouts. At 0 s the cable between A and C
+//! fails while A is writing.
+//!
+//! 1. At 0.8 s, A's probe is overdue. C is `Unresponsive`, and A's writers go on without C.
+//! 2. At 3 s, A closes the link. B's list of links still names C, so C is `Indirect`. A reports C
+//!    as up, and sends published messages through B.
+//! 3. At 10 s, C's process is killed. B loses its link, and sends A its new list. C is `Suspect`
+//!    on both nodes.
+//! 4. At 10.1 s, B dials C and is refused. C is `Ended` on B, which reports C as down.
+//! 5. A's dials get no answer, because of the cable. At 12.4 s, C is `Unreachable` on A, which now
+//!    reports C as down too.
+//!
+//! # Invariants
+//!
+//! - A peer is `Connected` or `Unresponsive` exactly while the node has a link to the peer.
+//! - A peer has a path exactly while it is `Connected`, `Unresponsive` or `Indirect`. So a peer
+//!   is never reported as down while the latest known list of a reachable node names the peer.
+//! - Without a path, a peer is reported as down within `suspicion_timeout`, not counting the pauses
+//!   of this process.
+//! - [`Liveness::update`] returns each change of a reported state exactly once.
+//!
+//! # What is not decided here
+//!
+//! The driver only measures: it timestamps arriving bytes, and notices pauses of its own process.
+//! Being down does not end a membership; [`Members`](crate::Members) keeps the list of members.
+//! The Raft group of the strict tables has its own election timer.
+
+mod flapping;
+mod sample;
+#[cfg(test)]
+mod tests;
+mod timeouts;
+
+use crate::id::{Incarnation, NodeId};
+use crate::members::Member;
+use crate::time::Millis;
+use crate::word::words;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+pub(crate) use flapping::FlapDamping;
+use flapping::LinkHistory;
+pub use sample::{LinkFailure, LinkSample};
+use timeouts::millis;
+pub use timeouts::{LivenessTimeouts, TICK};
+
+/// Number of members that stay listed after their goodbye. The most recent ones are kept.
+const MAX_LEFT_LISTED: usize = 16;
+
+/// What this node knows about whether another process is alive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PeerState {
+    /// This node has a link to the peer, and the peer answers.
+    Connected,
+    /// The link is open, but a probe is overdue. Writers do not wait for the peer (rule 13).
+    Unresponsive,
+    /// This node has no link to the peer, but a path of links leads there through other nodes.
+    Indirect,
+    /// The last path to the peer was lost a moment ago. The peer still counts as up, so that a
+    /// connection that is reset and dialled again causes no node-down event.
+    Suspect,
+    /// No path leads to the peer. Its process may be running behind a network partition.
+    Unreachable,
+    /// No path leads to the peer, and its port refuses connections or it has said goodbye. A
+    /// process that is no longer a member is in this state too.
+    Ended,
+}
+
+impl PeerState {
+    /// Returns true if this node has a link to the peer.
+    pub fn is_linked(self) -> bool {
+        matches!(self, PeerState::Connected | PeerState::Unresponsive)
+    }
+
+    /// Returns true if the peer counts as running.
+    pub fn is_up(self) -> bool {
+        !matches!(self, PeerState::Unreachable | PeerState::Ended)
+    }
+}
+
+/// The state of a member, as the status and the node events report it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MemberState {
+    /// This node reaches the member directly or through other nodes, or did so a moment ago.
+    Up,
+    /// No path of links leads from this node to the member.
+    Down,
+    /// The member said goodbye.
+    Left,
+}
+
+words!(MemberState, "state of a member",
+    MemberState::Up => "up", MemberState::Down => "down", MemberState::Left => "left");
+
+impl MemberState {
+    /// Returns true if a member in this state is down, and `evidence` does not suggest that its
+    /// process still runs. The status then reports an outage, not a network partition.
+    ///
+    /// This is only a presumption for operators. Decisions use [`Liveness::has_ended`].
+    pub fn is_presumed_ended(self, evidence: Evidence) -> bool {
+        self == MemberState::Down && !Evidence::OF_RUNNING_PROCESS.contains(&evidence)
+    }
+}
+
+/// Cause of a member being down.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DownCause {
+    /// The member said goodbye.
+    Left,
+    /// The link was lost, and no node hears the member.
+    Silent,
+    /// A newer process of the same name took the member's place.
+    Superseded,
+}
+
+/// The latest evidence on whether a process that is not linked is still running.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Evidence {
+    /// There is no evidence: the process is linked, or never was.
+    None,
+    /// The link timed out: the process may be alive on the other side of a network split.
+    Silence,
+    /// The process closed its connections. The operating system does that when a process ends.
+    Closed,
+    /// Nobody listens at the member's address, or another node does.
+    Refused,
+    /// A process answers at the member's address, but no link comes up.
+    Answered,
+}
+
+words!(Evidence, "kind of evidence",
+    Evidence::None => "none", Evidence::Silence => "silence", Evidence::Closed => "closed",
+    Evidence::Refused => "refused", Evidence::Answered => "answered");
+
+impl Evidence {
+    /// The kinds of evidence which suggest that a member that is down runs behind a partition.
+    pub const OF_RUNNING_PROCESS: [Evidence; 2] = [Evidence::Silence, Evidence::Answered];
+}
+
+/// What the status shows about the liveness of one member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemberLiveness {
+    /// The reported state.
+    pub state: MemberState,
+    /// The time at which the member entered `state`.
+    pub since: Millis,
+    /// The latest evidence about the member's process since its link was lost.
+    pub evidence: Evidence,
+}
+
+/// A change of the reported state of one process. `None` means that the process is not a member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct StateChange {
+    pub(crate) node: NodeId,
+    pub(crate) before: Option<MemberState>,
+    pub(crate) after: Option<MemberState>,
+}
+
+/// The state machine of one other process.
+#[derive(Debug)]
+struct Peer {
+    id: NodeId,
+    state: PeerState,
+    /// False for a linked process that a newer process of its name has superseded.
+    is_member: bool,
+    has_left: bool,
+    /// The state that [`Liveness::update`] has last returned.
+    reported: Option<MemberState>,
+    /// The time at which `reported` last changed.
+    since: Millis,
+    evidence: Evidence,
+    /// True if the peer did not close the last link. If its port refuses connections after that,
+    /// the cause may be a firewall.
+    was_dropped_here: bool,
+    /// The time at which the last link failed with [`LinkFailure::Silent`].
+    timed_out_at: Option<Millis>,
+    /// In the state `Suspect`: the time at which the peer becomes `Unreachable`.
+    suspect_until: Millis,
+    /// In the state `Unresponsive`: [`LinkSample::queue_overflows`] when that state began.
+    overflows_before: u64,
+    history: LinkHistory,
+}
+
+impl Peer {
+    fn new(id: NodeId, now: Millis) -> Peer {
+        Peer {
+            id,
+            state: PeerState::Unreachable,
+            is_member: false,
+            has_left: false,
+            reported: None,
+            since: now,
+            evidence: Evidence::None,
+            was_dropped_here: false,
+            timed_out_at: None,
+            suspect_until: now,
+            overflows_before: 0,
+            history: LinkHistory::default(),
+        }
+    }
+
+    /// Enters the state `Suspect`.
+    ///
+    /// If the link to the peer has just timed out, the peer has already been silent for the silence
+    /// timeout, and only the rest of the suspicion remains. The links of other nodes time out a
+    /// little later, so the peer may have been `Indirect` in between.
+    fn suspect(&mut self, timeouts: &LivenessTimeouts, now: Millis) {
+        let is_recent = |at| now.since(at) < millis(timeouts.silence_timeout);
+        let duration = if self.timed_out_at.is_some_and(is_recent) {
+            timeouts.suspicion_after_silence()
+        } else {
+            timeouts.suspicion_timeout
+        };
+        self.state = PeerState::Suspect;
+        self.suspect_until = now.plus(millis(duration));
+    }
+
+    /// Applies the transitions between the states without a link.
+    fn advance(&mut self, has_path: bool, timeouts: &LivenessTimeouts, now: Millis) {
+        match self.state {
+            PeerState::Connected | PeerState::Unresponsive => {
+                assert!(has_path, "a link is a path");
+            }
+            // A path overrules a closed port, which may be a firewall in front of this node only.
+            _ if has_path => self.state = PeerState::Indirect,
+            _ if self.has_left || self.evidence == Evidence::Refused => {
+                self.state = PeerState::Ended;
+            }
+            PeerState::Indirect => self.suspect(timeouts, now),
+            PeerState::Suspect if now < self.suspect_until => {}
+            PeerState::Suspect | PeerState::Unreachable | PeerState::Ended => {
+                self.state = PeerState::Unreachable;
+            }
+        }
+    }
+
+    /// Returns the change of the reported state since the last call, if there is one.
+    fn take_change(&mut self, now: Millis) -> Option<StateChange> {
+        let after = self.is_member.then_some(match self.state.is_up() {
+            _ if self.has_left => MemberState::Left,
+            true => MemberState::Up,
+            false => MemberState::Down,
+        });
+        let before = core::mem::replace(&mut self.reported, after);
+        (before != after).then(|| {
+            self.since = now;
+            StateChange { node: self.id.clone(), before, after }
+        })
+    }
+}
+
+/// The failure detector of one node: the [`PeerState`] of every member and every linked process.
+#[derive(Debug)]
+pub struct Liveness {
+    me: Incarnation,
+    started: Millis,
+    timeouts: LivenessTimeouts,
+    damping: FlapDamping,
+    peers: BTreeMap<Incarnation, Peer>,
+    /// A tree of shortest paths. Maps each reachable peer to the process before it on its path,
+    /// which is `me` for a linked peer.
+    previous_hops: BTreeMap<Incarnation, Incarnation>,
+    /// True if `previous_hops` has changed since [`Liveness::take_paths_changed`].
+    paths_changed: bool,
+}
+
+// Inputs.
+impl Liveness {
+    pub(crate) fn new(
+        me: Incarnation,
+        timeouts: LivenessTimeouts,
+        damping: FlapDamping,
+        now: Millis,
+    ) -> Liveness {
+        Liveness {
+            me,
+            started: now,
+            timeouts,
+            damping,
+            peers: BTreeMap::new(),
+            previous_hops: BTreeMap::new(),
+            paths_changed: false,
+        }
+    }
+
+    /// Records that a link to `id` came up. The caller must then call [`Liveness::update`].
+    pub(crate) fn link_up(&mut self, id: &NodeId, now: Millis) {
+        let peer = self.peers.entry(id.incarnation()).or_insert_with(|| Peer::new(id.clone(), now));
+        peer.state = PeerState::Connected;
+        peer.evidence = Evidence::None;
+        peer.timed_out_at = None;
+        peer.history.link_up(self.damping, now);
+    }
+
+    /// Records that the link to `process` ended, either `closed` by the peer or dropped here. The
+    /// caller must then call [`Liveness::update`].
+    pub(crate) fn link_down(&mut self, process: Incarnation, closed: bool, now: Millis) {
+        let peer = self.peers.get_mut(&process).expect("a linked process has a state");
+        assert!(peer.state.is_linked(), "a link ends once");
+        peer.history.link_down(self.damping, peer.state == PeerState::Unresponsive, now);
+        peer.was_dropped_here = !closed;
+        peer.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
+        peer.suspect(&self.timeouts, now);
+    }
+
+    /// Applies a measurement of the link to `process`. Returns a failure if the driver must close
+    /// the link. A sample of a link that has ended meanwhile is ignored.
+    pub(crate) fn link_sampled(
+        &mut self,
+        process: Incarnation,
+        sample: &LinkSample,
+        now: Millis,
+    ) -> Option<LinkFailure> {
+        let peer = self.peers.get_mut(&process).filter(|peer| peer.state.is_linked())?;
+        match (peer.state, sample.is_probe_overdue(&self.timeouts)) {
+            (PeerState::Connected, true) => {
+                peer.state = PeerState::Unresponsive;
+                peer.overflows_before = sample.queue_overflows;
+            }
+            // On this link, writers would wait for the sync that replaces the dropped ops. On a new
+            // link they wait only for their own ops.
+            (PeerState::Unresponsive, false) if peer.overflows_before < sample.queue_overflows => {
+                return Some(LinkFailure::QueueOverflowed);
+            }
+            (PeerState::Unresponsive, false) => peer.state = PeerState::Connected,
+            _ => {}
+        }
+        let failure = sample.failure(&self.timeouts)?;
+        if matches!(failure, LinkFailure::Silent { .. }) {
+            peer.timed_out_at = Some(now);
+        }
+        Some(failure)
+    }
+
+    /// Records what a dial found at the address of `process`. The caller must then call
+    /// [`Liveness::advance`].
+    pub(crate) fn dialled(&mut self, process: Incarnation, evidence: Evidence) {
+        if let Some(peer) = self.peers.get_mut(&process).filter(|peer| !peer.state.is_linked()) {
+            peer.evidence = evidence;
+        }
+    }
+
+    /// Records that this process was suspended or blocked for `paused` milliseconds, until `now`.
+    /// Links that the pause has broken do not count as flapping.
+    ///
+    /// The process could not dial meanwhile, so every suspicion is extended by the pause. If the
+    /// suspicions started again instead, a node that stalls often would never report a peer down.
+    pub(crate) fn resumed(&mut self, paused: u64, now: Millis) {
+        for peer in self.peers.values_mut() {
+            peer.history.reset_breaks();
+            if peer.state == PeerState::Suspect {
+                let extended = peer.suspect_until.plus(paused);
+                // The suspicion may have begun after the pause, so a new suspicion is the limit.
+                peer.suspect(&self.timeouts, now);
+                peer.suspect_until = peer.suspect_until.min(extended);
+            }
+        }
+    }
+
+    /// Applies the current list of the other `members`, with their lists of links. Returns the
+    /// changes of the reported states, as [`Liveness::advance`] does.
+    pub(crate) fn update<'m>(
+        &mut self,
+        members: impl Iterator<Item = &'m Member>,
+        now: Millis,
+    ) -> Vec<StateChange> {
+        self.peers.values_mut().for_each(|peer| peer.is_member = false);
+        let mut links = BTreeMap::new();
+        for member in members {
+            let process = member.id.incarnation();
+            let peer =
+                self.peers.entry(process).or_insert_with(|| Peer::new(member.id.clone(), now));
+            peer.is_member = true;
+            peer.has_left = member.left;
+            links.insert(process, &member.linked_to[..]);
+        }
+        let previous_hops = self.find_paths(&links);
+        self.paths_changed |= previous_hops != self.previous_hops;
+        self.previous_hops = previous_hops;
+        self.advance(now)
+    }
+
+    /// Searches breadth-first from this node's links, through the `links` that the members report.
+    ///
+    /// The list of a dead member is stale, but it does no harm: the search only reads the lists of
+    /// members that it has already reached.
+    fn find_paths(
+        &self,
+        links: &BTreeMap<Incarnation, &[Incarnation]>,
+    ) -> BTreeMap<Incarnation, Incarnation> {
+        let mut queue: VecDeque<Incarnation> = self.linked().map(NodeId::incarnation).collect();
+        let mut previous_hops: BTreeMap<_, _> = queue.iter().map(|it| (*it, self.me)).collect();
+        let mut missing: BTreeSet<Incarnation> =
+            links.keys().copied().filter(|member| !previous_hops.contains_key(member)).collect();
+        // In a full mesh no member is missing, and no list is read.
+        while !missing.is_empty()
+            && let Some(near) = queue.pop_front()
+        {
+            for far in links.get(&near).copied().unwrap_or_default() {
+                if missing.remove(far) {
+                    previous_hops.insert(*far, near);
+                    queue.push_back(*far);
+                }
+            }
+        }
+        previous_hops
+    }
+
+    /// Applies the transitions that are due at `now`, and returns the changes of the reported
+    /// states. Processes that are no longer members come first. Listeners know nodes by name, so
+    /// they must see a process go down before its successor comes up.
+    pub(crate) fn advance(&mut self, now: Millis) -> Vec<StateChange> {
+        let mut changes = Vec::new();
+        self.peers.retain(|process, peer| {
+            peer.advance(self.previous_hops.contains_key(process), &self.timeouts, now);
+            changes.extend(peer.take_change(now));
+            peer.is_member || peer.state.is_linked()
+        });
+        changes.sort_by(|a, b| (a.after.is_some(), &a.node).cmp(&(b.after.is_some(), &b.node)));
+        changes
+    }
+
+    /// Clears the flapping flag of the linked peers whose penalty is over and that have caught up.
+    /// Returns true if there were any.
+    pub(crate) fn end_flapping(
+        &mut self,
+        now: Millis,
+        has_caught_up: impl Fn(Incarnation) -> bool,
+    ) -> bool {
+        // If every linked peer is flapping, the penalty is waived: a write that waits for no peer
+        // is lost if this process is killed.
+        let is_waived =
+            self.peers.values().all(|peer| !peer.state.is_linked() || peer.history.is_flapping());
+        let mut has_ended_any = false;
+        for (process, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state.is_linked()) {
+            let is_due = peer.history.penalty_end().is_some_and(|end| is_waived || end <= now);
+            if is_due && has_caught_up(*process) {
+                peer.history.end_penalty();
+                has_ended_any = true;
+            }
+        }
+        has_ended_any
+    }
+
+    /// Returns true if [`Liveness::paths`] has changed since the last call.
+    pub(crate) fn take_paths_changed(&mut self) -> bool {
+        core::mem::take(&mut self.paths_changed)
+    }
+}
+
+// Queries.
+impl Liveness {
+    /// Returns the state of a process. This node's own process is `Connected`.
+    pub fn state(&self, process: Incarnation) -> PeerState {
+        match self.peers.get(&process) {
+            Some(peer) => peer.state,
+            None if process == self.me => PeerState::Connected,
+            None => PeerState::Ended,
+        }
+    }
+
+    /// Returns true if this node has a link to the process `id`.
+    pub fn is_linked(&self, id: &NodeId) -> bool {
+        self.peers.get(&id.incarnation()).is_some_and(|peer| peer.state.is_linked())
+    }
+
+    /// Returns the processes that this node has a link to.
+    pub fn linked(&self) -> impl Iterator<Item = &NodeId> {
+        self.peers.values().filter(|peer| peer.state.is_linked()).map(|peer| &peer.id)
+    }
+
+    /// Returns true if `process` is linked, but a probe is overdue.
+    pub fn is_unresponsive(&self, process: Incarnation) -> bool {
+        self.state(process) == PeerState::Unresponsive
+    }
+
+    /// Returns what the status shows about `member`, which may also be this node, or a node that
+    /// left before this node started.
+    pub fn report(&self, member: &Member) -> MemberLiveness {
+        let process = member.id.incarnation();
+        if let Some(Peer { reported: Some(state), since, evidence, .. }) = self.peers.get(&process)
+        {
+            return MemberLiveness { state: *state, since: *since, evidence: *evidence };
+        }
+        let state = match member.left {
+            _ if process == self.me => MemberState::Up,
+            true => MemberState::Left,
+            false => MemberState::Down,
+        };
+        MemberLiveness { state, since: self.started, evidence: Evidence::None }
+    }
+
+    /// Returns the processes that are reported as up, including this one.
+    pub fn up(&self) -> BTreeSet<Incarnation> {
+        let up = self.peers.iter().filter(|(_, peer)| peer.reported == Some(MemberState::Up));
+        up.map(|(process, _)| *process).chain([self.me]).collect()
+    }
+
+    /// Returns true if nothing more is to be expected from `process`: it is `Ended`, has said
+    /// goodbye, or is no longer a member.
+    pub fn has_ended(&self, process: Incarnation) -> bool {
+        let is_gone = |peer: &Peer| !peer.is_member || peer.has_left;
+        self.state(process) == PeerState::Ended || self.peers.get(&process).is_some_and(is_gone)
+    }
+
+    /// Returns true if the member `id` cannot be running behind a partition, so that majorities
+    /// need not count it.
+    ///
+    /// This is stricter than [`Liveness::has_ended`]. If the link timed out before the port began
+    /// to refuse connections, both may be the work of a firewall.
+    pub fn has_surely_ended(&self, id: &NodeId) -> bool {
+        self.peers.get(&id.incarnation()).is_some_and(|peer| {
+            peer.has_left || peer.state == PeerState::Ended && !peer.was_dropped_here
+        })
+    }
+
+    /// Returns true if this node, called `my_name`, is linked with more than half of the members,
+    /// itself included. Exactly half is a majority if it has the member with the lowest name.
+    ///
+    /// All members count that have not said goodbye, even those that have ended.
+    pub fn is_linked_with_majority(&self, my_name: &str) -> bool {
+        let members = self.peers.values().filter(|peer| peer.is_member && !peer.has_left);
+        let (linked, absent): (Vec<&Peer>, Vec<&Peer>) =
+            members.partition(|peer| peer.state.is_linked());
+        let lowest = linked.iter().map(|peer| peer.id.name.as_str()).fold(my_name, Ord::min);
+        let has_lowest = absent.iter().all(|peer| lowest < peer.id.name.as_str());
+        (linked.len() + 1, has_lowest) > (absent.len(), false)
+    }
+
+    /// Returns a shortest path of links to each reachable peer. A path begins with this node and
+    /// ends with the peer.
+    pub fn paths(&self) -> impl Iterator<Item = Vec<Incarnation>> {
+        self.previous_hops.keys().map(|peer| {
+            let mut path = vec![*peer];
+            let mut hop = *peer;
+            while hop != self.me {
+                hop = self.previous_hops[&hop];
+                path.push(hop);
+            }
+            path.reverse();
+            path
+        })
+    }
+
+    /// Returns true if a member is up without a link, so that its state may change soon.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        let is_up = |peer: &Peer| peer.reported == Some(MemberState::Up);
+        self.peers.values().any(|peer| is_up(peer) && !peer.state.is_linked())
+    }
+
+    /// Returns the flapping peers. Leader election avoids routes through them.
+    pub(crate) fn flapping(&self) -> BTreeSet<Incarnation> {
+        let flapping = self.peers.iter().filter(|(_, peer)| peer.history.is_flapping());
+        flapping.map(|(process, _)| *process).collect()
+    }
+
+    /// Returns the peers that writers do not wait for (rule 13).
+    pub(crate) fn skipped_by_writers(&self) -> BTreeSet<Incarnation> {
+        let skipped = self.peers.iter().filter(|(_, peer)| {
+            peer.state == PeerState::Unresponsive || peer.history.is_skipped_by_writers()
+        });
+        skipped.map(|(process, _)| *process).collect()
+    }
+
+    /// Returns the name of each member that is up, but that writers skip because it is flapping,
+    /// with the number of times that its link broke. The names are sorted.
+    pub fn flapping_members(&self) -> Vec<(String, u32)> {
+        let up = self.peers.values().filter(|peer| peer.reported == Some(MemberState::Up));
+        let skipped = up.filter(|peer| peer.history.is_skipped_by_writers());
+        let mut members: Vec<_> =
+            skipped.map(|peer| (peer.id.name.clone(), peer.history.breaks())).collect();
+        members.sort();
+        members
+    }
+
+    /// Returns the names of the members to forget: those that went down or left at least
+    /// `forget_after` milliseconds ago, and those that left before the latest [`MAX_LEFT_LISTED`].
+    pub(crate) fn due_to_forget(&self, forget_after: u64, now: Millis) -> Vec<String> {
+        let is_gone = |peer: &&Peer| {
+            matches!(peer.reported, Some(MemberState::Down | MemberState::Left))
+                && !peer.state.is_linked()
+        };
+        let mut gone: Vec<&Peer> = self.peers.values().filter(is_gone).collect();
+        gone.sort_by(|a, b| (a.since, &a.id).cmp(&(b.since, &b.id)));
+        let mut left = gone.iter().filter(|peer| peer.has_left).count();
+        gone.retain(|peer| {
+            let is_surplus = peer.has_left && left > MAX_LEFT_LISTED;
+            left -= usize::from(is_surplus);
+            is_surplus || now.since(peer.since) >= forget_after
+        });
+        gone.into_iter().map(|peer| peer.id.name.clone()).collect()
+    }
+}

@@ -1,0 +1,92 @@
+//! Measurements of a link, and the thresholds at which they change a peer's state.
+//!
+//! Bytes arrive far too often to take the node's lock for each read. So the driver only records
+//! timestamps, and hands [`Liveness`](super::Liveness) a [`LinkSample`] of each link on every tick.
+//!
+//! A node sends two kinds of pings, and any byte from the peer answers both. A *heartbeat* goes out
+//! about once a second. A *probe* goes out only while an answer is urgent, for example while a
+//! writer waits for the peer.
+
+use super::timeouts::{DATA_LANE_TIMEOUT, LivenessTimeouts, millis};
+use core::fmt;
+
+/// The measurements of one link. All times are in milliseconds. The default value shows no fault.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LinkSample {
+    /// Age of the unanswered probe, or 0. It counts only up to a time after which the driver has
+    /// read the link, so that the peer is not blamed for a pause of this process.
+    pub probe_age: u64,
+    /// Twice the shortest round trip of the link. A probe may take this much longer.
+    pub round_trip_allowance: u64,
+    /// Number of times that the queue of ops for the peer has overflowed.
+    pub queue_overflows: u64,
+    /// Time since bytes last arrived on any connection of the link.
+    pub silent_for: u64,
+    /// Age of the oldest heartbeat after which nothing has arrived, or 0.
+    pub heartbeat_age: u64,
+    /// Time since bytes last arrived on the data lane.
+    pub data_silent_for: u64,
+    /// Age of the oldest ping on the data lane whose own reply has not arrived, or 0.
+    pub data_ping_age: u64,
+    /// Time for which the data lane has had bytes to send, and could write none.
+    pub data_blocked_for: u64,
+    /// True if one of the two nodes has recently said that a long step delays its answers.
+    pub is_busy: bool,
+}
+
+impl LinkSample {
+    pub(super) fn is_probe_overdue(&self, timeouts: &LivenessTimeouts) -> bool {
+        self.probe_age >= millis(timeouts.probe_timeout()) + self.round_trip_allowance
+    }
+
+    pub(super) fn failure(&self, timeouts: &LivenessTimeouts) -> Option<LinkFailure> {
+        let silence_timeout = millis(timeouts.silence_timeout);
+        // Silence alone is not enough: in a large idle cluster, peers get their heartbeats in turn.
+        if self.silent_for >= silence_timeout
+            && self.heartbeat_age >= millis(timeouts.heartbeat_timeout())
+        {
+            return Some(LinkFailure::Silent { millis: self.silent_for });
+        }
+        if self.is_busy {
+            return None;
+        }
+        let data_timeout = millis(DATA_LANE_TIMEOUT);
+        if self.data_silent_for >= data_timeout + silence_timeout
+            && self.data_ping_age >= data_timeout
+        {
+            return Some(LinkFailure::DataLaneSilent);
+        }
+        (self.data_blocked_for >= data_timeout).then_some(LinkFailure::DataLaneBlocked)
+    }
+}
+
+/// The reason why the driver must close a link.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LinkFailure {
+    /// Nothing has arrived for the silence timeout, although a heartbeat was sent.
+    Silent {
+        /// Time since bytes last arrived.
+        millis: u64,
+    },
+    /// The peer answers on another lane, but nothing arrives on the data lane.
+    DataLaneSilent,
+    /// The peer does not read the data lane.
+    DataLaneBlocked,
+    /// The peer answers again, but ops for it were dropped while it was unresponsive.
+    QueueOverflowed,
+}
+
+impl fmt::Display for LinkFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            LinkFailure::Silent { millis } => write!(f, "nothing was heard for {millis} ms"),
+            LinkFailure::DataLaneSilent => {
+                f.write_str("the data lane brings nothing that can be read")
+            }
+            LinkFailure::DataLaneBlocked => f.write_str("the data lane takes nothing"),
+            LinkFailure::QueueOverflowed => {
+                f.write_str("the send queue overflowed while the peer was unresponsive")
+            }
+        }
+    }
+}

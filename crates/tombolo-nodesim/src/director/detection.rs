@@ -1,0 +1,209 @@
+//! The oracles of failure detection, as `docs/liveness.md` promises it.
+//!
+//! [`Director::detect_one_fault`] injects a single fault into a healthy cluster, and checks on
+//! every node which states and events follow, and how soon. [`Director::check_reported_members`]
+//! covers any mix of faults: once they have lasted, a node reports as up exactly those members that
+//! a path of links leads to.
+
+use super::faults::{Fault, split};
+use super::{Director, seconds};
+use crate::client::{self, Client, Outcome, field, text};
+use crate::cluster::Node;
+use crate::story::{fail, see};
+use crate::verdict::{Action, Promise, Sight};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of};
+use tombolo_world::{network, now};
+
+/// Time within which all nodes notice that a process was killed or has left.
+const ENDED_WITHIN: Duration = Duration::from_millis(1_500);
+
+/// Time within which all nodes notice that a node is suspended or cut off.
+const SILENT_WITHIN: Duration = Duration::from_secs(5);
+
+/// Time within which the states follow a repair, a restart, or a link that came up late.
+const SETTLED_WITHIN: Duration = Duration::from_secs(15);
+
+/// Interval at which a node is asked for the states of the members.
+const POLL: Duration = Duration::from_millis(200);
+
+impl Director {
+    /// Injects one fault into a healthy cluster, and then repairs it. Returns false if the cluster
+    /// has no place for the scene now.
+    pub(super) async fn detect_one_fault(&mut self) -> bool {
+        self.calm_down().await;
+        let mut others = self.cluster.members();
+        let victim = others.remove(chance::within(0..others.len() as u64) as usize);
+        let is_judged = !others.is_empty() && self.watch_fault(victim, &others).await.is_ok();
+        self.mend_all().await;
+        is_judged
+    }
+
+    async fn watch_fault(
+        &mut self,
+        victim: &'static Node,
+        others: &[&'static Node],
+    ) -> Outcome<()> {
+        // A value of ballast can delay the gossip on a simulated link by a second.
+        let _no_ballast = self.cluster.ballast.lock().await;
+        let mut listeners = Vec::new();
+        for node in others {
+            let mut listener = Client::connect(self.cluster, node).await?;
+            listener.ask("SUBSCRIBE __tombolo__:node").await?;
+            listeners.push(listener);
+        }
+        let outage = self.inject_detectable(victim, others).await;
+        let struck = now();
+        match outage {
+            Some((state, limit)) => {
+                self.expect_state(others, victim, state, struck + limit).await?
+            }
+            None => sleep(2 * SILENT_WITHIN).await,
+        }
+        self.check_reported_members().await;
+        self.mend_each().await;
+        self.expect_state(others, victim, "up", now() + SETTLED_WITHIN).await?;
+        sleep(seconds(1)).await;
+        let expected = outage.map(|_| ["down", "up"].map(|it| format!("{it} {}", victim.name())));
+        let expected: Vec<String> = expected.into_iter().flatten().collect();
+        // A node that has lost its majority may have disconnected its listener.
+        for listener in &mut listeners {
+            let events = events(listener).await?;
+            if events != expected {
+                let text = format!("{} tells {events:?}, not {expected:?}", listener.node.name());
+                fail(Promise::Detection, text);
+            }
+        }
+        see(if outage.is_some() { Sight::OutageJudged } else { Sight::DetourJudged });
+        Ok(())
+    }
+
+    /// Injects a fault at `victim`. Returns the state that the `others` must report, with the time
+    /// that they have for it, or `None` if the victim must stay up.
+    async fn inject_detectable(
+        &mut self,
+        victim: &'static Node,
+        others: &[&'static Node],
+    ) -> Option<(&'static str, Duration)> {
+        use Action::{CutLinks, Freeze, Isolate, Kill, PowerCut, Reset, Stop};
+        let action = one_of([Kill, Stop, Freeze, Isolate, PowerCut, Reset, CutLinks, CutLinks]);
+        if action == CutLinks {
+            // The victim keeps only its link to the first of the others, which must relay.
+            self.cluster.end_whole();
+            self.breaks += 2;
+            self.faults.extend(split(&[victim], &others[1..]));
+        } else {
+            self.strike(action, victim).await;
+        }
+        match action {
+            Kill => Some(("down", ENDED_WITHIN)),
+            Stop => Some(("left", ENDED_WITHIN)),
+            Freeze | Isolate | PowerCut => Some(("down", SILENT_WITHIN)),
+            _ => None,
+        }
+    }
+
+    /// Waits until all `observers` report `member` in `state`, and fails at the `deadline`.
+    async fn expect_state(
+        &self,
+        observers: &[&'static Node],
+        member: &Node,
+        state: &str,
+        deadline: Duration,
+    ) -> Outcome<()> {
+        for observer in observers {
+            loop {
+                let asked = now();
+                let found = self.reported_states(observer).await?.remove(member.name());
+                if found.as_deref() == Some(state) {
+                    break;
+                }
+                if asked > deadline {
+                    let [observer, member] = [observer.name(), member.name()];
+                    let text = format!("{observer} has {member} as {found:?}, not as {state}");
+                    fail(Promise::Detection, text);
+                }
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each running node reports as up exactly those members that it can reach.
+    pub(super) async fn check_reported_members(&self) {
+        for node in self.cluster.members() {
+            // The supervisor may have restarted a node a moment ago.
+            let deadline = now() + SETTLED_WITHIN;
+            while let Some(text) = self.find_wrong_state(node).await {
+                if now() > deadline {
+                    fail(Promise::Detection, text);
+                }
+                sleep(seconds(1)).await;
+            }
+        }
+    }
+
+    /// Describes a member whose state `node` reports wrongly, if there is one.
+    async fn find_wrong_state(&self, node: &'static Node) -> Option<String> {
+        node.runs().then_some(())?;
+        let states = self.reported_states(node).await.ok()?;
+        let possible = self.reachable_from(node, |_| true);
+        // A wrong clock or a slow link may keep two running nodes from linking, and so may a disk
+        // that hangs while a node starts.
+        let may_not_link = |it: &Node| {
+            self.cluster.plan.has_clock_jumps()
+                || self
+                    .faults
+                    .iter()
+                    .any(|fault| !matches!(fault, Fault::Memory(_)) && fault.harms(it))
+        };
+        let certain = self.reachable_from(node, |it| !may_not_link(it));
+        self.cluster.members().into_iter().find_map(|member| {
+            let state = states.get(member.name()).map(String::as_str);
+            let is_wrong = match state {
+                Some("up") => !possible.contains(&member.name()),
+                _ => certain.contains(&member.name()),
+            };
+            is_wrong.then(|| {
+                format!(
+                    "{} reaches {possible:?}, and has {} as {state:?}",
+                    node.name(),
+                    member.name()
+                )
+            })
+        })
+    }
+
+    /// Returns the names of the running nodes that `start` reaches over uncut paths, using only the
+    /// nodes that are `usable`.
+    fn reachable_from(&self, start: &'static Node, usable: impl Fn(&Node) -> bool) -> Vec<&str> {
+        let mut rest = self.cluster.members();
+        rest.retain(|node| node.runs() && usable(node) && node.name() != start.name());
+        let mut reached: Vec<&Node> = [start].into_iter().filter(|node| usable(node)).collect();
+        let mut next = 0;
+        while let Some(near) = reached.get(next).map(|node| node.machine.ip) {
+            reached
+                .extend(rest.extract_if(.., |it| network::between(near, it.machine.ip).is_none()));
+            next += 1;
+        }
+        reached.into_iter().map(Node::name).collect()
+    }
+
+    /// Returns the state of each member in the status of `node`.
+    async fn reported_states(&self, node: &'static Node) -> Outcome<BTreeMap<String, String>> {
+        let status = client::ask(self.cluster, node, "TOMBOLO STATUS").await?;
+        let entry = |member| ["name", "state"].map(|it| text(field(member, it)).to_owned()).into();
+        Ok(field(&status, "members").elements().iter().map(entry).collect())
+    }
+}
+
+/// Returns the node events that wait for a listener.
+async fn events(listener: &mut Client) -> Outcome<Vec<String>> {
+    let mut events = Vec::new();
+    while let Some(message) = listener.pushed(POLL).await? {
+        events.push(text(&message.elements()[2]).to_owned());
+    }
+    Ok(events)
+}
