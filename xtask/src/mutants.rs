@@ -6,7 +6,7 @@
 //!
 //! A *mutant* is a deliberate bug, together with the oracles that must catch it. For example, the
 //! mutant `ack-covers-gap` acknowledges ops that never arrived, and names the oracle `HonestAcks`.
-//! The mutants are listed in `xtask/mutants`. The command works in three steps:
+//! The mutants are listed in `xtask/mutants.toml`. The command works in three steps:
 //!
 //! 1. It copies the repository to `target/mutants`, and adds all mutants to the copy, each behind
 //!    a run-time switch ([`planting`]).
@@ -22,7 +22,7 @@ mod search;
 mod workspace;
 
 use anyhow::{Context, Result, bail, ensure};
-use list::{Mutant, NODES, RULES, Simulator};
+use list::{MUTANT_LIST, Mutant, NODES, RULES, Simulator};
 use search::Search;
 use std::path::Path;
 use std::process::ExitCode;
@@ -64,14 +64,14 @@ impl Options {
     fn select<'a>(&self, mutants: &'a [Mutant]) -> Result<Vec<(&'a Mutant, &'a str)>> {
         let mut pairs: Vec<(&Mutant, &str)> = Vec::new();
         for mutant in mutants {
-            pairs.extend(mutant.caught_by.iter().map(|oracle| (mutant, oracle.as_str())));
+            pairs.extend(mutant.oracles_of(self.simulator).map(|oracle| (mutant, oracle)));
         }
         let has_name =
             |(mutant, oracle): &(&Mutant, &str), name: &str| mutant.name == name || *oracle == name;
         for name in &self.names {
-            let list = self.simulator.mutant_list;
+            let package = self.simulator.package;
             let exists = pairs.iter().any(|pair| has_name(pair, name));
-            ensure!(exists, "{list} has no mutant and no oracle with the name {name}");
+            ensure!(exists, "{MUTANT_LIST} has no mutant or oracle {name} for {package}");
         }
         if !self.names.is_empty() {
             pairs.retain(|pair| self.names.iter().any(|name| has_name(pair, name)));
@@ -85,10 +85,10 @@ pub fn run(arguments: &[String]) -> Result<ExitCode> {
     let options = Options::parse(arguments)?;
     let simulator = options.simulator;
     let root = repository_root();
-    let mutants = simulator.mutants(root)?;
+    let mutants = list::read_mutants(root)?;
     let selected = options.select(&mutants)?;
     // The copy has the mutants of both simulators, so that their builds share compiled crates.
-    let mutated_files = planting::plant(root, &list::all_mutants(root)?)?;
+    let mutated_files = planting::plant(root, &mutants)?;
     if options.list_only {
         selected.iter().for_each(|(mutant, oracle)| println!("{:<36} {oracle}", mutant.name));
         return Ok(ExitCode::SUCCESS);

@@ -18,7 +18,7 @@ macro_rules! listed {
 
 /// A promise to users.
 ///
-/// Each promise needs a mutant in `xtask/mutants/nodes.toml`: a deliberate bug that breaks it. A
+/// Each promise needs a mutant in `xtask/mutants.toml`: a deliberate bug that breaks it. A
 /// test of `xtask` reads this enum, and fails if a promise has no mutant.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Promise {

@@ -4,7 +4,7 @@
 //! `docs/reliability.md` explains the invariants.
 //!
 //! A check that can never fail proves nothing. So each invariant needs a mutant in
-//! `xtask/mutants/rules.toml`: a deliberate bug that the invariant must detect. A test of `xtask`
+//! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask`
 //! reads the list below, and fails if an invariant has no mutant.
 
 use std::fmt;
@@ -100,10 +100,8 @@ invariants! {
     OneRedis = "one Redis",
     WritesStay = "what was written stays",
     RemovalsHold = "a removal removes what it saw",
-    LaterValueCounts = "the later value counts",
+    MergedValues = "a value follows from its writes",
     LatestExpiryCounts = "the latest expiry counts",
-    IncrementsAddUp = "increments add up",
-    ExpiryCoversMembers = "an expiry covers all members",
     ListOrder = "lists keep their order",
     LeaderOrdersWrites = "the leader orders every write",
     WatchAborts = "WATCH aborts exactly when it must",

@@ -1,18 +1,20 @@
 //! Describes the two simulators, and reads their lists of mutants and of oracles.
 //!
-//! The mutants are TOML files in `xtask/mutants`; `rules.toml` explains the format. The oracles are
-//! the variants of an enum in each simulator. They are read from its source text, so that `xtask`
-//! builds without the simulators.
+//! The mutants are in [`MUTANT_LIST`], which explains its format. The oracles are the variants of
+//! an enum in each simulator. They are read from its source text, so that `xtask` builds without
+//! the simulators.
 
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
+pub(super) const MUTANT_LIST: &str = "xtask/mutants.toml";
+
 /// What the command needs to know about a simulator.
 pub(super) struct Simulator {
-    /// Path of the TOML file with its mutants.
-    pub(super) mutant_list: &'static str,
+    /// The field of a mutant that lists oracles of this simulator.
+    field: &'static str,
     /// Name of its package and of its binary.
     pub(super) package: &'static str,
     pub(super) features: &'static str,
@@ -20,7 +22,7 @@ pub(super) struct Simulator {
     pub(super) max_seeds: u64,
     /// True if the flag `--only ORACLE` makes the simulator ignore its other oracles.
     pub(super) can_isolate_oracle: bool,
-    /// The values that the field `seeds` of a mutant may have.
+    /// Its kinds of schedule, by the names that the field `seeds` of a mutant uses.
     seed_series: &'static [(&'static str, SeedSeries)],
     /// The file that declares its oracles, and the line that opens the declaration.
     oracle_enum: (&'static str, &'static str),
@@ -28,13 +30,12 @@ pub(super) struct Simulator {
 
 /// The simulator of the replication rules and the data types.
 pub(super) const RULES: Simulator = Simulator {
-    mutant_list: "xtask/mutants/rules.toml",
+    field: "rules",
     package: "tombolo-sim",
     features: "redis",
     max_seeds: 5_000,
     can_isolate_oracle: true,
     seed_series: &[
-        ("all", SeedSeries { first: 1, step: 1 }),
         ("databases", SeedSeries { first: 4, step: 4 }),
         ("streams", SeedSeries { first: 2, step: 16 }),
         ("sites", SeedSeries { first: 13, step: 13 }),
@@ -44,15 +45,12 @@ pub(super) const RULES: Simulator = Simulator {
 
 /// The simulator of entire nodes.
 pub(super) const NODES: Simulator = Simulator {
-    mutant_list: "xtask/mutants/nodes.toml",
+    field: "nodes",
     package: "tombolo-nodesim",
     features: "",
     max_seeds: 1_000,
     can_isolate_oracle: false,
-    seed_series: &[
-        ("all", SeedSeries { first: 1, step: 1 }),
-        ("sites", SeedSeries { first: 5, step: 8 }),
-    ],
+    seed_series: &[("sites", SeedSeries { first: 5, step: 8 })],
     oracle_enum: ("crates/tombolo-nodesim/src/verdict.rs", "pub enum Promise {"),
 };
 
@@ -67,68 +65,79 @@ pub(super) struct SeedSeries {
 /// A deliberate bug: the text `original` in `file` is replaced by `mutated`.
 pub(super) struct Mutant {
     pub(super) name: String,
-    /// The oracles that must detect the bug, each in some seed.
-    pub(super) caught_by: Vec<String>,
-    pub(super) seeds: SeedSeries,
+    /// The oracles that must detect the bug, each with the [`Simulator::field`] that lists it.
+    pub(super) oracles: Vec<(&'static str, String)>,
+    /// The kind of schedule in which to search. `None` stands for all kinds.
+    pub(super) schedule_kind: Option<String>,
     /// Relative to the root of the repository.
     pub(super) file: PathBuf,
     pub(super) original: String,
     pub(super) mutated: String,
 }
 
-/// Reads the mutants of both simulators.
-pub(super) fn all_mutants(root: &Path) -> Result<Vec<Mutant>> {
-    let mut mutants = RULES.mutants(root)?;
-    for mutant in NODES.mutants(root)? {
+/// Reads all mutants, in the order of their file.
+pub(super) fn read_mutants(root: &Path) -> Result<Vec<Mutant>> {
+    let text = fs::read_to_string(root.join(MUTANT_LIST)).context(MUTANT_LIST)?;
+    let list: Table = text.parse().context(MUTANT_LIST)?;
+    let entries = list.get("mutant").and_then(Value::as_array);
+    let mut mutants: Vec<Mutant> = Vec::new();
+    for entry in entries.with_context(|| format!("{MUTANT_LIST} has no [[mutant]]"))? {
+        let mutant = Mutant::parse(entry, root);
+        let mutant = mutant.with_context(|| format!("{MUTANT_LIST}: in {entry:?}"))?;
         let is_unique = mutants.iter().all(|other| other.name != mutant.name);
-        ensure!(is_unique, "both simulators have a mutant {}; rename one", mutant.name);
+        ensure!(is_unique, "{MUTANT_LIST} has two mutants {}; rename one", mutant.name);
         mutants.push(mutant);
     }
     Ok(mutants)
 }
 
-impl Simulator {
-    /// Reads the mutants of this simulator, in the order of their file.
-    pub(super) fn mutants(&self, root: &Path) -> Result<Vec<Mutant>> {
-        let path = self.mutant_list;
-        let oracles = self.oracles(root)?;
-        let list: Table =
-            fs::read_to_string(root.join(path)).context(path)?.parse().context(path)?;
-        let entries = list.get("mutant").and_then(Value::as_array);
-        let mut mutants: Vec<Mutant> = Vec::new();
-        for entry in entries.with_context(|| format!("{path} has no [[mutant]]"))? {
-            let mutant = self.parse_mutant(entry, &oracles);
-            let mutant = mutant.with_context(|| format!("{path}: in {entry:?}"))?;
-            let is_unique = mutants.iter().all(|other| other.name != mutant.name);
-            ensure!(is_unique, "{path} has two mutants {}; rename one", mutant.name);
-            mutants.push(mutant);
-        }
-        Ok(mutants)
-    }
-
-    fn parse_mutant(&self, entry: &Value, oracles: &[String]) -> Result<Mutant> {
+impl Mutant {
+    fn parse(entry: &Value, root: &Path) -> Result<Mutant> {
         let text = |field: &str| {
             let value = entry.get(field).and_then(Value::as_str);
             value.map(str::to_owned).with_context(|| format!("`{field}` must be a string"))
         };
-        let names = entry.get("caught_by").and_then(Value::as_array).filter(|it| !it.is_empty());
-        let mut caught_by = Vec::new();
-        for name in names.context("`caught_by` must list at least one oracle")? {
-            let oracle = oracles.iter().find(|oracle| name.as_str() == Some(oracle.as_str()));
-            let unknown = || format!("{name:?} is not an oracle in {}", self.oracle_enum.0);
-            caught_by.push(oracle.with_context(unknown)?.clone());
+        let mut oracles = Vec::new();
+        for simulator in [RULES, NODES] {
+            let field = simulator.field;
+            let Some(names) = entry.get(field) else { continue };
+            let known = simulator.oracles(root)?;
+            for name in names.as_array().with_context(|| format!("`{field}` must be a list"))? {
+                let oracle = known.iter().find(|oracle| name.as_str() == Some(oracle.as_str()));
+                let unknown =
+                    || format!("{name:?} is not an oracle in {}", simulator.oracle_enum.0);
+                oracles.push((field, oracle.with_context(unknown)?.clone()));
+            }
         }
-        let series = if entry.get("seeds").is_some() { text("seeds")? } else { "all".to_owned() };
-        let seeds = self.seed_series.iter().find(|(name, _)| *name == series);
-        let known: Vec<&str> = self.seed_series.iter().map(|(name, _)| *name).collect();
+        ensure!(!oracles.is_empty(), "`rules` or `nodes` must list at least one oracle");
+        let schedule_kind = entry.get("seeds").map(|_| text("seeds")).transpose()?;
+        let kinds: Vec<&str> = RULES.seed_series.iter().map(|(kind, _)| *kind).collect();
+        let is_known = schedule_kind.as_deref().is_none_or(|kind| kinds.contains(&kind));
+        ensure!(is_known, "`seeds` must be one of {kinds:?}");
         Ok(Mutant {
             name: text("name")?,
-            caught_by,
-            seeds: seeds.with_context(|| format!("`seeds` must be one of {known:?}"))?.1,
+            oracles,
+            schedule_kind,
             file: Path::new("crates").join(text("file")?),
             original: text("original")?,
             mutated: text("mutated")?,
         })
+    }
+
+    /// Returns the oracles of one simulator that must detect this mutant.
+    pub(super) fn oracles_of(&self, simulator: &Simulator) -> impl Iterator<Item = &str> + use<'_> {
+        let wanted = simulator.field;
+        let of_simulator = self.oracles.iter().filter(move |(field, _)| *field == wanted);
+        of_simulator.map(|(_, oracle)| oracle.as_str())
+    }
+}
+
+impl Simulator {
+    /// Returns the seeds of the mutant's kind of schedule, or all if the simulator lacks that kind.
+    pub(super) fn seeds_for(&self, mutant: &Mutant) -> SeedSeries {
+        let wanted = mutant.schedule_kind.as_deref();
+        let series = self.seed_series.iter().find(|(kind, _)| Some(*kind) == wanted);
+        series.map_or(SeedSeries { first: 1, step: 1 }, |(_, series)| *series)
     }
 
     /// Reads the names of the oracles from the simulator's source.
@@ -153,14 +162,16 @@ mod tests {
 
     #[test]
     fn every_oracle_has_a_mutant() {
+        let mutants = read_mutants(repository_root()).unwrap();
         for simulator in [RULES, NODES] {
-            let mutants = simulator.mutants(repository_root()).unwrap();
+            let named: Vec<&str> =
+                mutants.iter().flat_map(|it| it.oracles_of(&simulator)).collect();
             let mut uncovered = simulator.oracles(repository_root()).unwrap();
-            uncovered.retain(|oracle| !mutants.iter().any(|it| it.caught_by.contains(oracle)));
+            uncovered.retain(|oracle| !named.contains(&oracle.as_str()));
             // `Script` reports the failed assertions of scenario tests. No seed can reach it.
             uncovered.retain(|oracle| oracle != "Script");
-            let list = simulator.mutant_list;
-            assert!(uncovered.is_empty(), "add mutants to {list} for {uncovered:?}");
+            let package = simulator.package;
+            assert!(uncovered.is_empty(), "{MUTANT_LIST} lacks {uncovered:?} of {package}");
         }
     }
 }

@@ -10,7 +10,7 @@
 //! `active_mutant` returns the value of the environment variable [`SWITCH`]. If that is not set,
 //! the binary behaves like one without mutants.
 
-use super::list::Mutant;
+use super::list::{MUTANT_LIST, Mutant};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,7 +27,7 @@ pub(super) fn plant(root: &Path, mutants: &[Mutant]) -> Result<BTreeMap<PathBuf,
         files.entry(mutant.file.clone()).or_default().push(mutant);
     }
     let planted = files.into_iter().map(|(file, mutants)| {
-        let name = || format!("cannot apply a mutant of xtask/mutants to {}", file.display());
+        let name = || format!("cannot apply a mutant of {MUTANT_LIST} to {}", file.display());
         let text = fs::read_to_string(root.join(&file)).with_context(name)?;
         let text = with_mutants(text, &mutants).with_context(name)?;
         Ok((file, text))
@@ -80,11 +80,11 @@ fn body_around(text: &str, place: &Range<usize>) -> Option<Range<usize>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutants::list::all_mutants;
+    use crate::mutants::list::read_mutants;
     use crate::mutants::repository_root;
 
     #[test]
     fn every_mutant_matches_one_place_in_the_source() {
-        plant(repository_root(), &all_mutants(repository_root()).unwrap()).unwrap();
+        plant(repository_root(), &read_mutants(repository_root()).unwrap()).unwrap();
     }
 }

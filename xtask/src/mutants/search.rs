@@ -44,7 +44,7 @@ type Failures = Option<BTreeMap<u64, String>>;
 impl Search<'_> {
     pub(super) fn run(&self, max_seeds: u64) -> Result<SearchResult> {
         let mut other_oracles = BTreeMap::new();
-        let series = self.mutant.seeds;
+        let series = self.simulator.seeds_for(self.mutant);
         let mut played = 0;
         let end = loop {
             if played >= max_seeds {
@@ -75,7 +75,7 @@ impl Search<'_> {
     /// mutant to switch on, or empty.
     fn play(&self, switch: &str, first: u64, count: u64) -> Result<Failures> {
         let mut command = Command::new(self.binary);
-        let step = self.mutant.seeds.step;
+        let step = self.simulator.seeds_for(self.mutant).step;
         for (flag, value) in [("--first", first), ("--seeds", count), ("--every", step)] {
             command.arg(flag).arg(value.to_string());
         }
@@ -123,17 +123,17 @@ impl fmt::Display for SearchResult {
 #[cfg(all(test, unix))]
 mod tests {
     use super::*;
-    use crate::mutants::list::{NODES, SeedSeries};
+    use crate::mutants::list::NODES;
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A simulator with three failing seeds. Seed 9 fails without any mutant too.
+    /// A simulator with three failing seeds. Seed 37 fails without any mutant too.
     const FAKE_SIMULATOR: &str = r#"#!/bin/sh
         for seed in $(seq $2 $6 $(($2 + ($4 - 1) * $6))); do
             case $seed:$TOMBOLO_MUTANT in
-                3:bug) echo "seed 3 fails: Early: text"; exit 1;;
-                7:bug) echo "seed 7 fails: Late: text"; exit 1;;
-                9:*) echo "seed 9 fails: Broken: text"; exit 1;;
+                13:bug) echo "seed 13 fails: Early: text"; exit 1;;
+                29:bug) echo "seed 29 fails: Late: text"; exit 1;;
+                37:*) echo "seed 37 fails: Broken: text"; exit 1;;
             esac
         done"#;
 
@@ -144,8 +144,8 @@ mod tests {
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
         let mutant = Mutant {
             name: "bug".to_owned(),
-            caught_by: Vec::new(),
-            seeds: SeedSeries { first: 1, step: 2 },
+            oracles: Vec::new(),
+            schedule_kind: Some("sites".to_owned()),
             file: "unused".into(),
             original: String::new(),
             mutated: String::new(),
@@ -154,9 +154,10 @@ mod tests {
             let search = Search { simulator: &NODES, binary: &binary, mutant: &mutant, oracle };
             search.run(max_seeds).unwrap()
         };
-        assert_eq!(search("Late", 10).to_string(), "seed 7; Early failed at seed 3");
+        // The seeds with sites are 5, 13, 21, 29, 37 and so on.
+        assert_eq!(search("Late", 10).to_string(), "seed 29; Early failed at seed 13");
         assert_eq!(search("Late", 3).end, SearchEnd::OutOfSeeds { played: 3 });
-        assert_eq!(search("Broken", 10).end, SearchEnd::FailsWithoutMutant { seed: 9 });
+        assert_eq!(search("Broken", 10).end, SearchEnd::FailsWithoutMutant { seed: 37 });
         assert!(!search("Silent", 10).is_caught());
         fs::remove_file(&binary).unwrap();
     }

@@ -297,16 +297,16 @@ fn check_member(
     if with(Verdict::Stays).chain(with(Verdict::Open)).any(explains) {
         return Ok(());
     }
-    let rule = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
-        Invariant::IncrementsAddUp
+    let (invariant, diagnosis) = if facts.iter().any(|(fact, _)| amount(fact).is_some()) {
+        (Invariant::MergedValues, "the increments do not add up")
     } else if with(Verdict::Expired).any(explains) {
-        Invariant::ExpiryCoversMembers
+        (Invariant::MergedValues, "an expired value is shown")
     } else if staying.is_empty() || with(Verdict::Removed).any(explains) {
-        NOT_WRITTEN
+        (NOT_WRITTEN, "a removed value is shown")
     } else {
-        Invariant::LaterValueCounts
+        (Invariant::MergedValues, "the latest value is not shown")
     };
-    Err((rule, format!("{:?} has the writes {facts:#?}", member.name)))
+    Err((invariant, format!("{diagnosis}: {:?} has the writes {facts:#?}", member.name)))
 }
 
 /// Tests if some of the amounts, which are powers of two, add up to `total`.
