@@ -25,14 +25,7 @@ const REPLY: u8 = 7;
 const DONE: u8 = 1;
 const AGAIN: u8 = 2;
 const UNCERTAIN: u8 = 3;
-const NO_PROCEDURE: u8 = 4;
-const PANICKED: u8 = 5;
-const CONTENDED: u8 = 6;
-const CHANGED: u8 = 7;
-const UNRESOLVED_CONFLICT: u8 = 8;
-const MEMORY: u8 = 9;
-const OVERDUE: u8 = 10;
-const TOO_LARGE: u8 = 11;
+const REFUSED: u8 = 4;
 
 /// Shortest encoding of a remembered request: a dot, the request fields of an op, and a flag.
 const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
@@ -152,30 +145,13 @@ fn write_reply(out: &mut Vec<u8>, reply: &Reply) {
             write_names(out, by);
             write_names(out, missing);
         }
-        Reply::Refused(refused) => write_refused(out, refused),
+        Reply::Refused(refused) => out.extend([REFUSED, refused.number() as u8]),
         Reply::Again => out.push(AGAIN),
         Reply::Uncertain => out.push(UNCERTAIN),
     }
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
-fn write_refused(out: &mut Vec<u8>, refused: &Refused) {
-    match refused {
-        Refused::Memory => out.push(MEMORY),
-        Refused::TooLarge => out.push(TOO_LARGE),
-        Refused::Overdue => out.push(OVERDUE),
-        Refused::NoProcedure => out.push(NO_PROCEDURE),
-        Refused::Panicked => out.push(PANICKED),
-        Refused::Contended => out.push(CONTENDED),
-        Refused::Changed => out.push(CHANGED),
-        Refused::UnresolvedConflict => out.push(UNRESOLVED_CONFLICT),
-        _ => unreachable!("clippy refuses a reason without an arm"),
-    }
-}
-
 fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
-    // Shorthand for a reply that refuses the request.
-    let refused = |refused| Ok(Reply::Refused(refused));
     match reader.u8("answer")? {
         DONE => Ok(Reply::Done(Done {
             dot: read_option(reader, "dot", |reader| read_dot(reader, "dot"))?,
@@ -185,14 +161,11 @@ fn read_reply(reader: &mut Reader<'_>) -> Read<Reply> {
             by: read_names(reader)?.into(),
             missing: read_names(reader)?,
         })),
-        MEMORY => refused(Refused::Memory),
-        TOO_LARGE => refused(Refused::TooLarge),
-        OVERDUE => refused(Refused::Overdue),
-        NO_PROCEDURE => refused(Refused::NoProcedure),
-        PANICKED => refused(Refused::Panicked),
-        CONTENDED => refused(Refused::Contended),
-        CHANGED => refused(Refused::Changed),
-        UNRESOLVED_CONFLICT => refused(Refused::UnresolvedConflict),
+        REFUSED => {
+            let number = reader.u8("refusal")?;
+            let refused = Refused::ALL.get(usize::from(number)).cloned();
+            refused.map(Reply::Refused).ok_or_else(|| reader.unknown("refusal", number))
+        }
         AGAIN => Ok(Reply::Again),
         UNCERTAIN => Ok(Reply::Uncertain),
         other => Err(reader.unknown("answer", other)),
