@@ -98,10 +98,12 @@ pub struct CountedSystem;
 impl CountedSystem {
     /// Keeps the free memory that the system's allocator holds back small beside a limit of `limit`
     /// bytes, in a program with `threads` busy threads. It concerns the whole process, and makes
-    /// blocks of more than a 256th of the limit slower to allocate.
+    /// blocks of more than a 256th of the limit, or of more than 4 MiB, slower to allocate.
     pub fn fit(limit: u64, threads: usize) {
         let arenas = 2 * threads.min(256) as i32 + 1;
-        super::pages::tune_elsewhere(arenas, (limit / 256).clamp(256 << 10, 32 << 20) as i32);
+        // Each arena keeps twice this size of free memory at its end, which no trim returns.
+        let mapped_from = (limit / 256).clamp(256 << 10, 4 << 20);
+        super::pages::tune_elsewhere(arenas, mapped_from as i32);
     }
 }
 
