@@ -26,8 +26,8 @@ const EXPIRIES: usize = 256;
 /// Bytes after which such a step ends early, so that watchers do not fall behind.
 const EXPIRED_BYTES: usize = 256 << 10;
 
-/// Milliseconds for which the feed keeps a change that is larger than its limit.
-const OVERSIZED_RETENTION: u64 = 5_000;
+/// Bytes of the newest changes that [`Feed::trim`] keeps, so that a watch can still be resumed.
+const TRIMMED_BYTES: usize = 64 << 10;
 
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -90,8 +90,6 @@ struct Open {
     bytes: usize,
     /// The number of the last change.
     head: u64,
-    /// The number of the last change that exceeded the limit, and when upkeep first saw it.
-    oversized: Option<(u64, Millis)>,
     /// The value of `head` at the last call of [`Feed::take_changed`].
     taken: u64,
     /// Owners that went up or down, and whose records are being scanned.
@@ -148,23 +146,17 @@ impl Feed {
         open.head += 1;
     }
 
-    /// Returns true if the feed holds a single change that is larger than its limit.
-    pub fn is_over_limit(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.bytes > self.limit)
-    }
-
-    /// Drops a change that is larger than the limit, once watchers have had time to read it.
-    ///
-    /// Usually the next change pushes it out. But if the last write to a table deletes a value of
-    /// 50 MB, the feed would keep that value for as long as the table is idle.
-    pub fn drop_oversized(&mut self, now: Millis) {
-        let Some(open) = self.open.as_mut().filter(|open| open.bytes > self.limit) else { return };
-        open.oversized.take_if(|(number, _)| *number != open.head);
-        let (_, since) = *open.oversized.get_or_insert((open.head, now));
-        if now.since(since) >= OVERSIZED_RETENTION {
-            open.changes.clear();
-            open.bytes = 0;
+    /// Frees all but the newest 64 KiB of changes. The changes after the number `delivered` stay
+    /// whatever their size, because watchers have not received them yet.
+    pub fn trim(&mut self, delivered: u64) {
+        let Some(open) = &mut self.open else { return };
+        while open.bytes > TRIMMED_BYTES
+            && let Some(oldest) = open.changes.front().filter(|it| it.number <= delivered)
+        {
+            open.bytes -= size(oldest);
+            open.changes.pop_front();
         }
+        open.changes.shrink_to_fit();
     }
 
     /// Returns true if there were changes since the last call.

@@ -181,7 +181,7 @@ async function seeFigures(page, redis) {
   await page.getByRole("row", { name: `default ${await redis.dbsize()} ` }).waitFor();
   await visit(page, "Cluster");
   await page.getByRole("cell", { name: "get a slow one" }).waitFor();
-  await page.getByRole("row", { name: /^n3 .*up \d+\.\d+\.\d+ [\d.]+ [KM]iB/ }).waitFor();
+  await page.getByRole("row", { name: /^n3 .*up \d+\.\d+\.\d+\S* [\d.]+ [KM]iB/ }).waitFor();
   await page.getByRole("img", { name: "Clients: 1" }).waitFor();
   const timed = page.getByRole("img", { name: /p99: \d/ });
   await until("commands are timed", async () => (await redis.ping()) && timed.isVisible());

@@ -211,7 +211,7 @@ struct Cluster {
     /// The `used_memory` of each node before the first workload.
     starting_levels: Vec<usize>,
     busy_allowance: usize,
-    _nodes: Vec<Node>,
+    nodes: Vec<Node>,
     _disks: TempDir,
 }
 
@@ -257,7 +257,7 @@ impl Cluster {
         };
         let mut clients: Vec<Client> = nodes.iter().map(connect).collect();
         let starting_levels = clients.iter_mut().map(used_memory).collect();
-        Cluster { clients, starting_levels, busy_allowance, _nodes: nodes, _disks: disks }
+        Cluster { clients, starting_levels, busy_allowance, nodes, _disks: disks }
     }
 
     fn run_all_workloads(self, scale: Scale) {
@@ -383,6 +383,21 @@ fn the_buffers_of_single_large_requests_go_back_to_the_system() {
     for (client, start) in cluster.clients.iter_mut().zip(starting_sizes) {
         wait_until("the process has shrunk", || resident(client) < start + (32 << 20));
     }
+}
+
+#[test]
+fn a_table_that_had_a_subscriber_frees_its_recent_changes() {
+    let mut cluster = Cluster::ordered();
+    let mut subscriber = Client::connect(&cluster.nodes[0].resp(), PATIENCE).unwrap();
+    let enabled = subscriber.call(&["CONFIG", "SET", "notify-keyspace-events", "KA"]);
+    assert_eq!(enabled.unwrap().error(), None);
+    assert_eq!(subscriber.call(&["PSUBSCRIBE", "__keyspace*"]).unwrap().error(), None);
+    for round in 0..40 {
+        let value = format!("{round}{}", "x".repeat(100_000));
+        assert_eq!(cluster.clients[0].call(&["SET", "a", &value]).unwrap().error(), None);
+    }
+    cluster.delete_data();
+    cluster.expect_starting_level();
 }
 
 #[test]

@@ -118,7 +118,6 @@ impl<S: Store> Table<S> {
             || !self.content.replica().clear_markers().is_empty()
             || !self.upkeep.given_up.is_empty()
             || self.is_turning()
-            || self.content.feed().is_over_limit()
             || self.has_leases()
     }
 
@@ -133,9 +132,6 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.settle_origins();
-        self.content.feed_mut().drop_oversized(now);
-        // The delta of a watched table has copies of the values of the last key that changed.
-        self.content.replica_mut().delta_mut().clear();
         // Also without an open response, so that the newly reclaimed dots do not pile up.
         self.responses.note_reclaimed(&mut self.content);
         self.age_dots();

@@ -165,6 +165,14 @@ impl<S: Store> Table<S> {
         self.content.feed().since(number, most)
     }
 
+    /// Frees the memory of old changes, once every watcher has received the changes up to the
+    /// number `delivered`. The newest 64 KiB of changes stay, and so do all after `delivered`.
+    pub fn trim_changes(&mut self, delivered: u64) {
+        self.content.feed_mut().trim(delivered);
+        // The delta of a watched table has copies of the values of the last key that changed.
+        self.content.replica_mut().delta_mut().clear();
+    }
+
     /// Returns true if there were changes since the last call.
     pub fn take_changed(&mut self) -> bool {
         self.content.feed_mut().take_changed()

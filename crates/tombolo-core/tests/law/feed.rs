@@ -2,7 +2,7 @@
 
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
-use tombolo_core::{Change, ChangeKind, Limits, Millis, Sweep, TooOld};
+use tombolo_core::{Change, ChangeKind, Limits, Millis, TooOld};
 
 const NOW: Millis = Millis(1_000);
 
@@ -195,17 +195,14 @@ fn a_cursor_outside_the_feed_is_an_error_and_not_an_empty_result() {
 }
 
 #[test]
-fn an_idle_table_drops_a_change_that_is_larger_than_the_limit() {
+fn trimming_keeps_undelivered_changes_and_the_newest_small_ones() {
     let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
     let head = here.table.watch();
-    here.write(NOW, b"k", put(&vec![0; 2 * Limits::default().feed_bytes]));
-    for later in [0, 1_000] {
-        while here.table.upkeep(NOW.plus(later), NOW, Sweep::All) {}
-        assert_eq!(told(&here, head).len(), 1, "watchers have time to read the change");
-        assert!(here.table.needs_upkeep());
-    }
-    while here.table.upkeep(NOW.plus(10_000), NOW, Sweep::All) {}
+    here.write(NOW, b"large", put(&vec![0; 1 << 20]));
+    here.write(NOW, b"small", put(b"v"));
+    here.table.trim_changes(head);
+    assert_eq!(told(&here, head).len(), 2, "neither change was delivered");
+    here.table.trim_changes(head + 2);
     assert_eq!(here.table.changes_since(head, 1), Err(TooOld));
-    assert_eq!(here.table.changes_since(head + 1, 1), Ok(Vec::new()));
-    assert!(!here.table.needs_upkeep());
+    assert_eq!(told(&here, head + 1).len(), 1);
 }

@@ -4,6 +4,10 @@
 //! number of watchers. One task for each table looks up the watchers of each change, and puts the
 //! change into their inboxes. A watcher whose inbox is full gets no more changes there, and reads
 //! the feed itself until it has caught up.
+//!
+//! The same task frees the feed of an idle table. Otherwise 16 databases that were once watched
+//! would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is behind still needs the
+//! feed, so the task waits until every watcher has taken all of its changes.
 
 use super::span::{Index, Span};
 use crate::table::RawTable;
@@ -11,8 +15,10 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::{Context, Waker};
+use std::time::Duration;
 use tombolo_core::KeyChange;
 use tombolo_platform::task::Runtime;
+use tombolo_platform::timer;
 
 /// Largest number of changes in an inbox, and of bytes of their keys and values.
 const BOX_CHANGES: usize = 1_024;
@@ -20,6 +26,9 @@ const BOX_BYTES: usize = 1 << 20;
 
 /// Largest number of changes that are read from the feed under one hold of the table's lock.
 pub(crate) const BATCH: usize = 256;
+
+/// Time without a change after which the feed is trimmed.
+const TRIM_AFTER: Duration = Duration::from_secs(3);
 
 /// Watchers of a table, with their inboxes.
 ///
@@ -107,9 +116,14 @@ impl Hub {
     /// out are not in its span.
     pub(crate) fn reach(&self, inbox: &Inbox, read: u64) -> u64 {
         let state = self.state.lock();
-        let waiting = inbox.state.lock();
-        let has_all = waiting.changes.is_empty() && !waiting.behind;
-        if has_all { read.max(state.dispatched) } else { read }
+        if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
+    }
+
+    /// Returns the number of the last dispatched change, if no watcher still has changes to take.
+    fn delivered(&self) -> Option<u64> {
+        let state = self.state.lock();
+        let is_caught_up = state.index.all().all(|inbox| inbox.is_caught_up());
+        is_caught_up.then_some(state.dispatched)
     }
 
     /// Hands out some changes. Returns false if there are no more.
@@ -146,9 +160,16 @@ impl Hub {
 
 /// Hands out changes until the node ends or the table is dropped.
 async fn dispatch(table: RawTable) {
+    let mut is_trimmed = true;
     loop {
         tokio::select! {
-            () = table.changed() => {}
+            () = table.changed() => is_trimmed = false,
+            () = timer::sleep(TRIM_AFTER), if !is_trimmed => {
+                if let Some(delivered) = table.hub().delivered() {
+                    table.trim_changes(delivered);
+                    is_trimmed = true;
+                }
+            }
             () = table.access().running().cancelled() => return,
         }
         while table.hub().dispatch_some(&table) {
@@ -177,6 +198,12 @@ impl Inbox {
             waiting.bytes += size;
         }
         waiting.waker.take()
+    }
+
+    /// Returns true if the watcher has taken every change that was dispatched so far.
+    fn is_caught_up(&self) -> bool {
+        let waiting = self.state.lock();
+        waiting.changes.is_empty() && !waiting.behind
     }
 
     /// Returns the bytes of the keys and values that wait.

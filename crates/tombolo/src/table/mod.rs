@@ -564,6 +564,11 @@ impl RawTable {
         self.peek(|table| table.changes_since(number, most))
     }
 
+    /// Frees old changes of the feed. See [`Table::trim_changes`].
+    pub(crate) fn trim_changes(&self, delivered: u64) {
+        self.peek(|table| table.trim_changes(delivered));
+    }
+
     /// Waits until the feed has changes that no earlier call has reported.
     pub(crate) async fn changed(&self) {
         self.state.machine.rung().await;

@@ -306,7 +306,7 @@ impl RawTable {
     /// # let node = Node::builder().name("n").listen("127.0.0.1:0".parse()?).start().await?;
     /// let seats = node.raw_table_with("seats", Declaration::default()).await?;
     /// seats.insert(b"a", b"ada", None)?;
-    /// let moved = seats.try_transaction( Order::Table, |seats| {
+    /// let moved = seats.try_transaction(Order::Table, |seats| {
     ///     Ok::<_, WriteError>(!seats.exists(b"b") && seats.rename(b"a", b"b")?)
     /// });
     /// assert!(moved?.1);

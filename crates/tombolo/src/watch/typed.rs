@@ -87,7 +87,8 @@ where
     /// missed. The changes of one key come in their order.
     ///
     /// A write to a watched table costs one entry in a buffer, however many watches there are. The
-    /// buffer has the newest 4 MiB of changes, and exists from the first watch on.
+    /// buffer has the newest 4 MiB of changes, and exists from the first watch on. After 3 s
+    /// without a change it shrinks to the newest 64 KiB, unless a watcher is behind.
     ///
     /// A slow watch does not slow down writers or other watches. It holds up to 1,024 changes (or 1
     /// MiB), and reads further ones from the buffer. If the buffer has dropped them, the watch
