@@ -401,6 +401,25 @@ fn a_table_that_had_a_subscriber_frees_its_recent_changes() {
 }
 
 #[test]
+fn dropped_tables_are_freed() {
+    let mut cluster = Cluster::ordered();
+    let value = "x".repeat(400_000);
+    for name in (0..20).map(|number| format!("table{number}")) {
+        let commands: [&[&str]; 5] = [
+            &["TOMBOLO", "CREATE", &name],
+            &["SELECT", &name],
+            &["SET", "a", &value],
+            &["SELECT", "0"],
+            &["TOMBOLO", "DROP", &name],
+        ];
+        for command in commands {
+            assert_eq!(cluster.clients[0].call(command).unwrap().error(), None);
+        }
+    }
+    cluster.expect_starting_level();
+}
+
+#[test]
 fn an_ordered_table_frees_small_arguments() {
     Cluster::ordered().run_all_workloads(SMALL);
 }

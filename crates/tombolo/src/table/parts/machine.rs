@@ -75,6 +75,14 @@ impl Peers {
         self.last.take()
     }
 
+    /// Frees the buffer in which ops are encoded. It has the size of the largest packet so far, up
+    /// to 1 MiB.
+    fn free_encoder(&mut self) {
+        if self.outgoing.count() == 0 {
+            self.outgoing = Ops::default();
+        }
+    }
+
     fn change(&mut self, change: impl FnOnce(&mut Vec<Arc<Link>>)) {
         change(&mut self.links);
         self.links.sort_by(|one, other| one.peer.name.cmp(&other.peer.name));
@@ -201,6 +209,8 @@ impl Machine {
     fn choose_receivers(&mut self) {
         let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation));
         self.peers.receivers = chosen.cloned().collect();
+        // A dropped table loses its receivers and gets no more upkeep, but clients may hold it.
+        self.peers.free_encoder();
     }
 
     /// Takes in the ops of one frame of the peer `from`. Returns true if the frame is to be
@@ -274,10 +284,7 @@ impl Machine {
         }
         // Every change lists the table for a round of upkeep, so this follows the last write.
         self.table.store_mut().free_removed();
-        // The encoder keeps the buffer of its largest packet, up to 1 MiB in each table.
-        if self.peers.outgoing.count() == 0 {
-            self.peers.outgoing = Ops::default();
-        }
+        self.peers.free_encoder();
         if self.table.needs_upkeep() {
             self.unkept.enter();
         }

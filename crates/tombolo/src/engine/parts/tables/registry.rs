@@ -1,7 +1,7 @@
 //! Registry of a node's tables, for its threads and for the node machine.
 
 use crate::table::{Common, RawTable};
-use papaya::HashMap;
+use papaya::{Guard, HashMap};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,6 +72,10 @@ impl Host {
         if self.is_named(&table) {
             self.registry.by_name.pin().remove(table.name());
         }
+        // The maps free removed entries in batches of each thread. Tables are dropped rarely, so
+        // without a flush the batch would keep this table in memory for good.
+        self.registry.by_id.guard().flush();
+        self.registry.by_name.guard().flush();
         table.withdraw();
         self.registry.dropped.lock().push(table);
     }
