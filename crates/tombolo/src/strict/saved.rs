@@ -1,9 +1,9 @@
 //! Writes and reads the strict tables as a snapshot of the Raft group.
 //!
-//! A snapshot is a sequence of blocks, each preceded by its length. The first block has the reign
-//! and the catalog, with the declarations of all tables. Then each table follows, in the order of
-//! the declarations: one block with its position, and the blocks of a sync response with its
-//! records.
+//! A snapshot is a sequence of blocks, each preceded by its length. The first block has the leader
+//! epoch and the catalog, with the declarations of all tables. Then each table follows, in the
+//! order of the declarations: one block with its position, and the blocks of a sync response with
+//! its records.
 
 use super::catalog::{Facts, frame, malformed, parse};
 use super::state::{Reign, Strict, encode};
@@ -91,7 +91,8 @@ impl Strict {
         Ok(())
     }
 
-    /// Reads the first block of a snapshot. Returns its reign, and the tables whose records follow.
+    /// Reads the first block of a snapshot. Returns its leader epoch, and the tables whose records
+    /// follow.
     fn install_catalog(&self, from: &mut dyn Read) -> io::Result<(Reign, Vec<RawTable>)> {
         let block = read_block(from)?;
         let (reign, catalog): (Reign, Option<SavedCatalog<'_>>) =

@@ -29,7 +29,7 @@ pub(super) struct Reign {
 /// The beginning of a command of the log.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Command {
-    /// Begins a reign. The first such entry of a log also creates the empty catalog.
+    /// Begins a leader epoch. The first such entry of a log also creates the empty catalog.
     Begin(Reign),
     /// The entry of a round follows. It is void in another reign, because its table may have
     /// changed since.
@@ -151,8 +151,8 @@ pub(crate) struct Strict {
     pub(super) sequencer: Sequencer<Strict>,
     /// The number of this node's next request.
     pub(super) requests: AtomicU64,
-    /// The catalog as of the last applied entry. `None` until the first reign has begun. It changes
-    /// only under the lock of the node machine.
+    /// The catalog as of the last applied entry. `None` until the first leader epoch has begun. It
+    /// changes only under the lock of the node machine.
     pub(super) catalog: ArcSwapOption<Catalog>,
     /// The catalog that users see. They do not see the steps by which the log catches up.
     pub(super) shown: watch::Sender<Shown>,

@@ -209,7 +209,8 @@ impl Machine {
     fn choose_receivers(&mut self) {
         let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation));
         self.peers.receivers = chosen.cloned().collect();
-        // A dropped table loses its receivers and gets no more upkeep, but clients may hold it.
+        // A dropped table loses its receivers and gets no more garbage collection, but clients may
+        // hold it.
         self.peers.free_encoder();
     }
 
@@ -282,7 +283,7 @@ impl Machine {
         if has_more {
             return true;
         }
-        // Every change lists the table for a round of upkeep, so this follows the last write.
+        // Every change lists the table for garbage collection, so this follows the last write.
         self.table.store_mut().free_removed();
         self.peers.free_encoder();
         if self.table.needs_upkeep() {

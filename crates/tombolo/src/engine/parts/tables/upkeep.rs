@@ -65,7 +65,8 @@ impl Tables {
                 while let Some(from) = next {
                     next = table.peek(|machine| machine.wipe(&from));
                 }
-                // A dropped table gets no more upkeep, which would otherwise do these two steps.
+                // A dropped table gets no more garbage collection, which would otherwise do these
+                // two steps.
                 while table.peek(|machine| machine.store_mut().take_cleared()).is_some() {}
                 table.peek(|machine| machine.store_mut().free_removed());
                 table.access().running().cancel();
