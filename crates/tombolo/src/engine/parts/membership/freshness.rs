@@ -111,7 +111,7 @@ impl Membership {
                 links.mesh().link(id.incarnation()).map(|it| it.counters.fresh.load(Relaxed));
             // Without a link, the last one counts. 0 means that the peer has answered no ping.
             let fresh = linked.or_else(|| self.down_history.fresh(&id.name)).filter(|it| *it > 0);
-            let reachable = linked.is_some();
+            let reachable = node.liveness().is_linked(id) && !links.mesh().has_ended();
             Peer { incarnation: id.incarnation(), reachable, fresh, name: id.name.clone() }
         });
         peers.collect()
