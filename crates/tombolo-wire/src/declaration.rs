@@ -49,8 +49,8 @@ pub(crate) enum Layout {
     /// On links, in snapshots and in the Raft log.
     Message,
     /// In backups, whose format is shared with all earlier releases. It has one more number after
-    /// the TTL: up to 0.3.0, the number of fragments of the table. The number is written as 1 and
-    /// ignored when read, because a backup stores the keys of all fragments as those of one table.
+    /// the TTL: up to 0.3.0, the number of fragments of the table. The number is written as 1.
+    /// A backup stores the keys of all fragments as those of one table.
     Backup,
 }
 
@@ -61,17 +61,28 @@ pub fn encode_backup_declaration(out: &mut Vec<u8>, name: &str, declaration: &De
     framed(out, DECLARE, |out| write_declare(out, Layout::Backup, name, declaration, &epochs));
 }
 
-/// Decodes the frame that declares a table in a backup, into the table's name and declaration.
+/// A table as a backup declares it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupTable {
+    /// The name of the table.
+    pub name: String,
+    /// The table's configuration.
+    pub declaration: Declaration,
+    /// True if the table was split into fragments, which releases up to 0.3.0 could do.
+    pub had_fragments: bool,
+}
+
+/// Decodes the frame that declares a table in a backup.
 ///
 /// # Errors
 ///
 /// [`DecodeError`] if the frame is anything else.
-pub fn decode_backup_declaration(frame: &[u8]) -> Result<(String, Declaration), DecodeError> {
+pub fn decode_backup_declaration(frame: &[u8]) -> Result<BackupTable, DecodeError> {
     let mut reader = Reader::new("declare", frame);
     reader.tag("kind of frame", &[(DECLARE, ())])?;
-    let (name, declaration, _) = read_declare(&mut reader, Layout::Backup)?;
+    let (table, _) = read_table(&mut reader, Layout::Backup)?;
     reader.end()?;
-    Ok((name, declaration))
+    Ok(table)
 }
 
 pub(crate) fn write_declare(
@@ -103,10 +114,13 @@ pub(crate) fn write_declare(
     write::flag(out, epochs.is_settled());
 }
 
-pub(crate) fn read_declare(
-    reader: &mut Reader<'_>,
-    layout: Layout,
-) -> Read<(String, Declaration, Epochs)> {
+/// Reads a declaration in the layout [`Layout::Message`].
+pub(crate) fn read_declare(reader: &mut Reader<'_>) -> Read<(String, Declaration, Epochs)> {
+    let (table, epochs) = read_table(reader, Layout::Message)?;
+    Ok((table.name, table.declaration, epochs))
+}
+
+fn read_table(reader: &mut Reader<'_>, layout: Layout) -> Read<(BackupTable, Epochs)> {
     reader.rename("declare");
     let name = read_table_name(reader, is_full_name)?;
     let kind = reader.tag("kind of table", KINDS)?;
@@ -114,9 +128,7 @@ pub(crate) fn read_declare(
     let owner_down = reader.tag("owner down", OWNER_DOWNS)?;
     let merge = reader.tag("merge", MERGES)?;
     let ttl = Some(Duration::from_millis(reader.varint("ttl")?)).filter(|ttl| !ttl.is_zero());
-    if layout == Layout::Backup {
-        reader.varint("unused number")?;
-    }
+    let had_fragments = layout == Layout::Backup && reader.varint("fragments")? > 1;
     let consistency = reader.tag("consistency", CONSISTENCIES)?;
     let max_memory = Some(reader.varint("max memory")?).filter(|bytes| *bytes > 0);
     let evict = reader.tag("evict", EVICTS)?;
@@ -132,7 +144,7 @@ pub(crate) fn read_declare(
         evict,
         encoding,
     };
-    Ok((name, declaration, read_epochs(reader)?))
+    Ok((BackupTable { name, declaration, had_fragments }, read_epochs(reader)?))
 }
 
 fn write_policy(out: &mut Vec<u8>, policy: &Policy) {

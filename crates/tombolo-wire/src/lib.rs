@@ -59,7 +59,7 @@ mod topics;
 mod write;
 
 pub use batch::Ops;
-pub use declaration::{decode_backup_declaration, encode_backup_declaration};
+pub use declaration::{BackupTable, decode_backup_declaration, encode_backup_declaration};
 pub use dump::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_dump_ask, encode_dump_part};
 pub use error::{DecodeError, Problem};
 pub use frame::{

@@ -177,7 +177,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
 fn read_message(reader: &mut Reader<'_>, kind: u8) -> Read<Message> {
     Ok(match kind {
         DECLARE => {
-            let (name, declaration, epochs) = read_declare(reader, Layout::Message)?;
+            let (name, declaration, epochs) = read_declare(reader)?;
             Message::Declare { name, declaration, epochs }
         }
         ATTACH => Message::Attach {

@@ -25,7 +25,7 @@ pub(super) struct Header {
 /// An item of a backup after its header.
 pub(super) enum Item<'a> {
     /// A table. Tables are numbered in their order, from 0.
-    Table(String, Declaration),
+    Table(tombolo_wire::BackupTable),
     /// A piece of a key in the table with this number, decoded and encoded.
     Piece(usize, Piece<'a>, &'a [u8]),
 }
@@ -54,8 +54,8 @@ pub(super) fn read(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
 fn read_table(bytes: &[u8]) -> Result<(Item<'_>, &[u8]), Damage> {
     let frame = tombolo_wire::split(bytes, tombolo_wire::MAX_FRAME).map_err(content)?;
     let (frame, length) = frame.ok_or_else(|| content("a table has no declaration"))?;
-    let (name, declaration) = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
-    Ok((Item::Table(name, declaration), &bytes[length..]))
+    let table = tombolo_wire::decode_backup_declaration(frame).map_err(content)?;
+    Ok((Item::Table(table), &bytes[length..]))
 }
 
 fn read_piece(bytes: &[u8]) -> Option<(Item<'_>, &[u8])> {

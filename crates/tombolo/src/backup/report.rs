@@ -66,6 +66,18 @@ pub enum RestoreError {
         /// Reason why the write failed.
         error: Box<WriteError>,
     },
+    /// A table that had fragments in release 0.3.0 or earlier has a key that begins with the bytes
+    /// `FF 54 FF`. Without fragments, a table with the policy `newest` reserves such keys for
+    /// collections. The policy `last_writer_wins` reserves none.
+    #[error(
+        "table {table:?} is restored only in part: a key begins with the bytes FF 54 FF, which the \
+         policy newest reserves for collections. Run `tombolo alter {table} --policy \
+         last_writer_wins`, and then run the restore again"
+    )]
+    ReservedKey {
+        /// Name of the table.
+        table: String,
+    },
     /// An earlier call of [`feed`](super::Restore::feed) failed or was dropped. No key was deleted.
     /// One large collection may hold only some of its saved members.
     #[error("the restore was interrupted, and is done only in part; run it again")]

@@ -13,6 +13,7 @@ use std::time::Duration;
 use tombolo_core::{Declaration, Dot, Incarnation, VersionVector};
 use tombolo_platform::current;
 use tombolo_platform::timer;
+use tombolo_wire::BackupTable;
 
 /// Time limit for the peers to confirm a restore, after its last write.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(30);
@@ -143,8 +144,8 @@ impl Restore {
             let (item, after) = format::read(rest)?;
             rest = after;
             match item {
-                Item::Table(name, declaration) => {
-                    let target = self.begin(name, declaration).await?;
+                Item::Table(table) => {
+                    let target = self.begin(table).await?;
                     self.targets.push(target);
                 }
                 Item::Piece(number, piece, encoded) => {
@@ -168,11 +169,8 @@ impl Restore {
     }
 
     /// Opens a table of the backup, or creates it.
-    async fn begin(
-        &self,
-        name: String,
-        saved: Declaration,
-    ) -> Result<Option<Target>, RestoreError> {
+    async fn begin(&self, table: BackupTable) -> Result<Option<Target>, RestoreError> {
+        let BackupTable { name, declaration: saved, had_fragments } = table;
         if !self.wants(&name) {
             return Ok(None);
         }
@@ -183,14 +181,7 @@ impl Restore {
         let mut table = self.node.raw_table(&name);
         let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };
         match table.as_ref().map(|table| table.declaration()) {
-            // The limits of a table's memory do not change what its keys mean.
-            Some(known)
-                if known
-                    == Declaration {
-                        evict: known.evict,
-                        max_memory: known.max_memory,
-                        ..saved.clone()
-                    } => {}
+            Some(known) if takes_keys_of(&known, &saved, had_fragments) => {}
             Some(known) => {
                 report.refused = Some(format!("it is {known} here, and {saved} in the backup"));
                 table = None;
@@ -234,6 +225,20 @@ impl Restore {
             timer::sleep(LOOK_AGAIN).await;
         }
     }
+}
+
+/// Returns true if the keys of a table that was declared as `saved` mean the same in a table that is
+/// declared as `known`.
+fn takes_keys_of(known: &Declaration, saved: &Declaration, had_fragments: bool) -> bool {
+    let mut expected = saved.clone();
+    expected.evict = known.evict;
+    expected.max_memory = known.max_memory;
+    // A table with fragments had only strings, and may need another policy to take all of their
+    // keys: see `RestoreError::ReservedKey`.
+    if had_fragments && saved.takes_collections() {
+        expected.policy = known.policy.clone();
+    }
+    *known == expected
 }
 
 /// Returns true unless `peer` is known to have every write of a table that `seen` covers.

@@ -10,6 +10,7 @@ use crate::table::RawTable;
 use std::collections::HashSet;
 use std::time::Duration;
 use tombolo_data::Value;
+use tombolo_data::encoding::RESERVED;
 use tombolo_data::saved::{Comparison, Found, Piece, Saving};
 use tombolo_platform::current;
 use tombolo_platform::timer;
@@ -85,6 +86,11 @@ impl Target {
         piece: &Piece<'_>,
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
+        if piece.key.starts_with(&RESERVED)
+            && self.table.as_ref().is_some_and(RawTable::takes_collections)
+        {
+            return Err(RestoreError::ReservedKey { table: self.report.name.clone() });
+        }
         let mut open = match self.open.take() {
             None if piece.is_first => {
                 Open { comparison: self.compare(piece), pieces: Vec::new(), bytes: 0 }

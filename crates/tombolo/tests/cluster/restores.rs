@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
-use tombolo::{Ack, Consistency, Database, Declaration, Evict, Kind, Node, WriteError};
+use tombolo::{Ack, Consistency, Database, Declaration, Evict, Kind, Node, Policy, WriteError};
 
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
@@ -332,4 +332,20 @@ async fn a_backup_with_fragments_restores_into_one_table() {
     let report = try_restore(&nodes[0], file, exact).await.unwrap().tables.remove(0);
     assert_eq!((report.same, report.changed, report.added, report.deleted), (98, 1, 1, 1));
     nodes.iter().for_each(check);
+}
+
+/// The file is `fragments-0.3.0.backup`, except that the key `key:099` begins with `FF 54 FF`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy() {
+    let file = include_bytes!("fragments-reserved-key.backup");
+    let node = start("n1", &[]).await;
+    let refused = try_restore(&node, file, RestoreOptions::default()).await.unwrap_err();
+    assert_eq!(refused, RestoreError::ReservedKey { table: "plain".to_owned() });
+
+    let plain = node.raw_table("plain").unwrap();
+    let altered = Declaration { policy: Policy::LastWriterWins, ..plain.declaration() };
+    node.admin().alter("plain", altered).await.unwrap();
+    let report = try_restore(&node, file, RestoreOptions::default()).await.unwrap();
+    assert!(report.tables.iter().all(|table| table.added + table.same == 100), "{report:?}");
+    assert!(content(&plain).contains(&(b"\xffT\xff:099".to_vec(), b"value:099".to_vec())));
 }
