@@ -240,6 +240,15 @@ impl SyncEnd {
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
+    /// The sender's copy was closed when the receiver's copy was open. The sender executes no
+    /// request until it has merged, so the receiver need not wait for the sender.
+    Defer,
+    /// The sender and the other nodes of its side have the writes that the receiver had when the two
+    /// met. Two nodes choose a common leader once each has sent this message.
+    CaughtUp {
+        /// True if the receiver is to repeat its own `CaughtUp`, in case it has sent one before.
+        wants_reply: bool,
+    },
     /// The sender's route to its leader, and its lease.
     Following(Following),
     /// A question to the leader: does it execute requests?

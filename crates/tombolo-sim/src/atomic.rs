@@ -208,7 +208,8 @@ impl World {
     /// the same new key in one island, the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
-    /// running process, the leader must know every write that any of them has. In a zonal table
+    /// running process, and has ended its merge with each, the leader must know every write that
+    /// any of them has. In a zonal table
     /// that holds for each site, and the writes that its clients have asked for.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = Invariant::ExecutedOnce;
@@ -227,6 +228,7 @@ impl World {
             both.is_some_and(|(one, two)| one == two)
                 && carries(process, other)
                 && carries(other, process)
+                && !self.procs[process].node.is_merging_with(table, self.procs[other].incarnation)
         });
         // An asker that has ended is no part of `whole`, and may have lost its leader or its table.
         let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;

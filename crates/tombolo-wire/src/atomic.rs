@@ -20,6 +20,8 @@ const ECHO: u8 = 4;
 const RELAYED: u8 = 5;
 const REQUEST: u8 = 6;
 const REPLY: u8 = 7;
+const DEFER: u8 = 8;
+const CAUGHT_UP: u8 = 9;
 
 // Tags of the replies.
 const DONE: u8 = 1;
@@ -33,6 +35,11 @@ const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
         AtomicMessage::Ready => out.push(READY),
+        AtomicMessage::Defer => out.push(DEFER),
+        AtomicMessage::CaughtUp { wants_reply } => {
+            out.push(CAUGHT_UP);
+            write::flag(out, *wants_reply);
+        }
         AtomicMessage::Following(following) => {
             out.push(FOLLOWING);
             write_following(out, following);
@@ -69,6 +76,8 @@ pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
     reader.rename("serial");
     match reader.u8("what")? {
         READY => Ok(AtomicMessage::Ready),
+        DEFER => Ok(AtomicMessage::Defer),
+        CAUGHT_UP => Ok(AtomicMessage::CaughtUp { wants_reply: reader.flag("wants reply")? }),
         FOLLOWING => read_following(reader).map(AtomicMessage::Following),
         RELAYED => {
             let path = read_path(reader)?;

@@ -304,7 +304,7 @@ impl<T: Tables> Holding<'_, T> {
         self.tell_table(id);
         if held.stage == Stage::Overriding {
             // `speak` has attached the peer already, so only the sync remains.
-            self.replication.add_peer(peer, id);
+            self.replication.add_peer(self.cx, peer, id);
             self.replication.ask(self.cx, self.now, peer, id);
         } else {
             self.replication.join(self.cx, self.now, peer, id);

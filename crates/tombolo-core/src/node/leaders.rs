@@ -5,12 +5,11 @@ use super::context::Context;
 use super::event::{Effect, Effects};
 use super::host::Tables;
 use super::leadership::{Leadership, Surroundings};
+use super::merging::{Outbox, PeerMerges};
 use super::replication::{Replicated, Replication};
 use super::requests::{Requests, Witness};
-use super::strangers::Strangers;
 use crate::atomic::{Asking, Reply, RequestId};
 use crate::clock::Dot;
-use crate::declaration::Evict;
 use crate::id::{Incarnation, TableId};
 use crate::lease::{Duty, Relay};
 use crate::liveness::Liveness;
@@ -35,7 +34,7 @@ pub(super) struct Leaders {
 struct Led {
     table: TableId,
     leadership: Leadership,
-    strangers: Strangers,
+    merges: PeerMerges,
     /// The duty that the table was given last.
     duty: Duty,
     requests: Requests,
@@ -70,7 +69,7 @@ impl Leaders {
         let led = Led {
             table,
             leadership,
-            strangers: Strangers::default(),
+            merges: PeerMerges::default(),
             duty: Duty::default(),
             requests: Requests::new(table),
             is_overdue: false,
@@ -198,12 +197,22 @@ impl Leaders {
     /// Forgets the route and the lease of `peer`.
     pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
         self.of(table).leadership.unlinked(peer);
-        self.of(table).strangers.forget(peer);
+        self.of(table).merges.forget(peer);
     }
 
     /// The peers with which this node has yet to agree on the leader of `table`.
-    pub(super) fn strangers(&self, table: TableId) -> impl Iterator<Item = Incarnation> + '_ {
-        self.tables[&table].strangers.waiting()
+    pub(super) fn merging_peers(&self, table: TableId) -> impl Iterator<Item = Incarnation> + '_ {
+        self.tables[&table].merges.merging()
+    }
+
+    /// Returns true if `peer` has served a table without this node, and their merge has not ended.
+    pub(super) fn is_on_other_side(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
+        self.tables.values().any(|Led { table, leadership, merges, .. }| {
+            // A table that is created while the node runs opens a little later on some nodes. They
+            // must not lose their majority for that moment.
+            let has_restarted = merges.defers_to(peer) && !cx.catalog[*table].is_late;
+            has_restarted || merges.is_other_side(peer, leadership)
+        })
     }
 
     /// Takes the steps that follow from time and from a change of links, routes or tables.
@@ -247,7 +256,7 @@ impl Leaders {
         };
         requests.is_empty()
             && leadership.former().is_none()
-            && self.strangers(table).next().is_none()
+            && self.merging_peers(table).next().is_none()
             && (!leadership.is_wanted() || trusts_all())
     }
 }
@@ -266,6 +275,13 @@ impl Led {
     ) {
         match body {
             AtomicMessage::Ready => self.leadership.on_ready(from),
+            AtomicMessage::Defer => self.merges.on_defer(from),
+            AtomicMessage::CaughtUp { wants_reply } => {
+                if self.merges.on_caught_up(from) && wants_reply {
+                    let reply = AtomicMessage::CaughtUp { wants_reply: false };
+                    self.send(from, reply, &mut cx.effects);
+                }
+            }
             AtomicMessage::Following(following) => self.leadership.on_following(from, following),
             AtomicMessage::Probe { serial } => {
                 let serves = self.leadership.serves();
@@ -362,25 +378,17 @@ impl Led {
         if known.declaration.is_leased() {
             self.leadership.want();
         }
-        let keeps_leader =
-            self.leadership.is_wanted() && known.declaration.evict != Evict::NoEviction;
-        for peer in replicated.peers() {
-            let is_strange = keeps_leader && replicated.was_open_at_meeting(peer);
-            self.strangers.meet(peer, is_strange && !cx.is_far(self.table, peer));
-        }
+        // An `eventual` table needs a leader from its first request on, which may come at any time.
+        self.advance_merges(cx, replicated);
         if !self.leadership.is_wanted() {
             return;
         }
-        // The table may be busy, so it is locked only for a stranger.
-        if self.strangers.waiting().next().is_some() {
-            let Led { table, strangers, leadership, .. } = self;
-            cx.catalog.with(*table, |table| strangers.advance(table, replicated, leadership));
-        }
+        let known = &cx.catalog[self.table];
         let is_far = |peer| cx.is_far(self.table, peer);
         if known.writable {
             self.leadership.part_from_leader(|it| is_far(it) && replicated.has_peer(it));
         }
-        let peers = &self.strangers.known().iter().copied().filter(|it| !is_far(*it)).collect();
+        let peers = &self.side(cx);
         let doubted = &cx.liveness.flapping();
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
@@ -397,6 +405,35 @@ impl Led {
         self.requests.drive(now, &facts, &mut cx.effects);
     }
 
+    /// The peers with which this node chooses a leader.
+    fn side(&self, cx: &Context<impl Tables>) -> BTreeSet<Incarnation> {
+        self.merges.merged().iter().copied().filter(|peer| !cx.is_far(self.table, *peer)).collect()
+    }
+
+    /// Takes up new peers, and moves the merging ones towards a common leader.
+    fn advance_merges(&mut self, cx: &mut Context<impl Tables>, replicated: &Replicated) {
+        let mut outbox = Outbox::new();
+        for peer in replicated.peers() {
+            if cx.is_far(self.table, peer) {
+                self.merges.meet_remote(peer, &mut outbox);
+            } else {
+                self.merges.meet(peer, replicated.was_open_at_meeting(peer));
+            }
+        }
+        // The table may be busy, so it is locked only for a merging peer.
+        if self.merges.merging().next().is_some() {
+            let is_open = cx.catalog[self.table].writable;
+            let side = self.side(cx);
+            let Led { table, merges, leadership, .. } = self;
+            cx.catalog.with(*table, |table| {
+                merges.advance(table, is_open, &side, replicated, leadership, &mut outbox);
+            });
+        }
+        for (to, message) in outbox {
+            self.send(to, message, &mut cx.effects);
+        }
+    }
+
     /// Begins the syncs that must follow the leases which have arrived.
     fn sync_after_leases(
         &mut self,
@@ -405,10 +442,16 @@ impl Led {
         peers: &BTreeSet<Incarnation>,
     ) {
         for peer in peers.iter().copied() {
-            // A sync that is under way may have begun before the lease was granted.
-            if self.leadership.needs_sync(peer)
-                && cx.catalog.with(self.table, |table| table.asking(peer).is_none())
-            {
+            if !self.leadership.needs_sync(peer) {
+                continue;
+            }
+            // A sync that is under way may have begun before the lease was granted, so it does not
+            // count. After a heal it may be a large one, whose writes another peer has sent first.
+            let is_idle = cx.catalog.with(self.table, |table| {
+                table.abandon_if_redundant(peer);
+                table.asking(peer).is_none()
+            });
+            if is_idle {
                 self.leadership.on_sync_begun(peer);
                 cx.ask_for(now, peer, self.table, Aim::Join);
             }
@@ -432,11 +475,12 @@ impl Led {
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
-        leadership.settle(now, peers, doubted, self.strangers.awaited(), asking);
+        let awaited = self.merges.awaited(leadership);
+        leadership.settle(now, peers, doubted, &awaited, asking);
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
         let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer)).collect();
-        let far = self.strangers.known().difference(peers).copied();
+        let far = self.merges.merged().difference(peers).copied();
         let far_leaders = far.filter(|peer| leadership.is_leader(*peer)).collect();
         let duty = Duty { serves: leadership.serves(), relay, children, far_leaders };
         // The table may be busy, so it is locked only for a change.
@@ -444,7 +488,7 @@ impl Led {
             self.duty.clone_from(&duty);
             cx.catalog.with(self.table, |table| table.set_duty(duty));
         }
-        for to in self.leadership.take_untold(&self.strangers.listeners()) {
+        for to in self.leadership.take_untold(self.merges.merged()) {
             let following = AtomicMessage::Following(self.leadership.following().clone());
             self.send(to, following, &mut cx.effects);
         }

@@ -26,7 +26,7 @@ pub(super) struct Surroundings<'a> {
     pub(super) me: &'a NodeId,
     /// `None` while this node's copy of the table is not open, so that it cannot lead.
     pub(super) standing: Option<Standing>,
-    /// The linked peers that replicate the table, and are neither strangers nor far.
+    /// The linked peers that replicate the table, are in this site, and have merged.
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(super) doubted: &'a BTreeSet<Incarnation>,
@@ -101,7 +101,8 @@ impl Leadership {
         self.mine.lease && self.leads()
     }
 
-    fn leads(&self) -> bool {
+    /// Returns true if this node has chosen itself, even if it may not execute requests yet.
+    pub(super) fn leads(&self) -> bool {
         self.mine.route.as_ref().is_some_and(|route| route.parent().is_none())
     }
 
@@ -130,11 +131,6 @@ impl Leadership {
     /// link, so that node executes nothing for this site after its response has begun.
     pub(super) fn on_former_sync_begun(&mut self) {
         self.former = self.former.map(|(leader, _)| (leader, true));
-    }
-
-    /// Returns true if the linked peer has made an announcement.
-    pub(super) fn has_heard(&self, peer: Incarnation) -> bool {
-        self.heard.contains_key(&peer)
     }
 
     pub(super) fn on_ready(&mut self, peer: Incarnation) {
@@ -278,14 +274,14 @@ impl Leadership {
     }
 
     /// Grants or withdraws this node's lease. `doubted` has the peers whose links keep breaking.
-    /// `asking` returns when a peer last sent a piece of a sync that is under way. A leader
-    /// also waits for the `strangers`.
+    /// `asking` returns when a peer last sent a piece of a sync that is under way. The node
+    /// also waits for the merging peers in `awaited`.
     pub(super) fn settle(
         &mut self,
         now: Millis,
         peers: &BTreeSet<Incarnation>,
         doubted: &BTreeSet<Incarnation>,
-        mut strangers: impl Iterator<Item = Incarnation>,
+        awaited: &[Incarnation],
         asking: impl Fn(Incarnation) -> Option<Millis>,
     ) {
         let is_over = |since: Millis| now.since(since) >= STUCK;
@@ -308,7 +304,7 @@ impl Leadership {
         };
         let lease = self.mine.route.is_some()
             && self.former.is_none()
-            && (!self.leads() || strangers.all(|peer| self.had_granted && is_stuck(peer)))
+            && awaited.iter().all(|peer| self.had_granted && is_stuck(*peer))
             && peers.iter().copied().all(consents);
         self.had_granted |= lease;
         if lease != self.mine.lease {

@@ -18,7 +18,6 @@ mod dial;
 mod join;
 mod lag;
 mod links;
-mod strangers;
 
 mod context;
 
@@ -40,6 +39,7 @@ mod leaders;
 mod meeting;
 
 mod membership;
+mod merging;
 
 mod logged;
 mod machine;

@@ -229,8 +229,7 @@ impl Replication {
         peer: Incarnation,
         id: TableId,
     ) {
-        self.add_peer(peer, id);
-        self.of(id).met_open.extend(cx.catalog[id].writable.then_some(peer));
+        self.add_peer(cx, peer, id);
         cx.effects.push(Effect::Attach { table: id, to: peer });
         // A table that is still being filled asks one peer after the other.
         if self.is_past_filling(cx, id) {
@@ -239,7 +238,8 @@ impl Replication {
     }
 
     /// Makes `peer` one that replicates the table, without attaching it.
-    pub(super) fn add_peer(&mut self, peer: Incarnation, id: TableId) {
+    pub(super) fn add_peer(&mut self, cx: &Context<impl Tables>, peer: Incarnation, id: TableId) {
+        self.of(id).met_open.extend(cx.catalog[id].writable.then_some(peer));
         let before = self.of(id).peers.insert(peer, false);
         assert!(before.is_none(), "a second attachment would skip acknowledgements");
     }

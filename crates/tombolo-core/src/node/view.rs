@@ -31,8 +31,9 @@ pub struct TableView {
     pub writable: bool,
     /// The linked peers with which the table is not synced yet. Empty if the table is complete.
     pub missing: Vec<Incarnation>,
-    /// The linked peers that may have another leader, because one end of the link is still merging.
-    pub strangers: Vec<Incarnation>,
+    /// The linked peers that do not take part in the choice of the table's leader yet, because one
+    /// end of the link has not caught up.
+    pub merging: Vec<Incarnation>,
     /// The linked peers that declare the table differently, with their declarations.
     pub mismatches: Vec<(Incarnation, Declaration)>,
     /// The linked peers that the table is held apart from.

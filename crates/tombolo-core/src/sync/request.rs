@@ -253,6 +253,13 @@ impl Syncs {
         self.open.get(&peer).filter(|open| open.session == session).map(|open| open.aim)
     }
 
+    /// The writes that the open join with `peer` brings. `None` before the response has begun, and
+    /// after all of it has arrived.
+    pub(crate) fn joined_writes(&self, peer: Incarnation) -> Option<&VersionVector> {
+        let open = self.open.get(&peer)?;
+        open.seen.as_ref().filter(|_| open.aim == Aim::Join && open.removals.is_none())
+    }
+
     /// The last step that the sync with `peer` reached.
     pub fn checkpoint(&self, peer: Incarnation) -> Checkpoint {
         let Some(open) = self.open.get(&peer) else { return Checkpoint::Closed };
@@ -390,11 +397,6 @@ impl Syncs {
             self.damage.search(peer, &open.asked, seen, &end.live, content.replica());
         }
         open.removals = Some(Removals::new(end));
-    }
-
-    /// Returns true if the open sync with `peer` only measures its response (rule 19).
-    pub fn is_surveying(&self, peer: Incarnation) -> bool {
-        self.open.get(&peer).is_some_and(|open| matches!(open.sink, Sink::Survey(_)))
     }
 
     /// Returns true if the sync with `peer` is in its final phase, applying removals.

@@ -150,11 +150,6 @@ impl<S: Store> Table<S> {
         self.peers.iter().any(|(peer, _)| has_all(peer))
     }
 
-    /// Returns true if the table holds a record that the reports of `peer` do not cover.
-    pub(crate) fn has_unseen_by(&self, peer: Incarnation) -> bool {
-        self.origins().has_live_above(|origin| self.stability.reach(peer, origin))
-    }
-
     /// Sets the other members of the cluster. Only stability depends on them.
     pub fn set_members(&mut self, others: BTreeSet<Incarnation>) {
         // No member can send a strict table an older write.

@@ -58,6 +58,13 @@ impl<S: Store> Table<S> {
         self.syncs.abandon(peer);
     }
 
+    /// Abandons a join with `peer` if this table has meanwhile got all of its writes from elsewhere.
+    pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {
+        if self.syncs.joined_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
+            self.abandon(peer);
+        }
+    }
+
     /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it goes on.
     pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
@@ -91,11 +98,6 @@ impl<S: Store> Table<S> {
         is_admitted: bool,
     ) {
         self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted);
-    }
-
-    /// Returns true if the open sync with `peer` only measures its response.
-    pub(crate) fn is_surveying(&self, peer: Incarnation) -> bool {
-        self.syncs.is_surveying(peer)
     }
 
     /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,

@@ -40,15 +40,28 @@ fn bodies(effects: Vec<Effect>, to: &NodeId) -> Vec<AtomicMessage> {
     bodies.collect()
 }
 
+/// Completes the merge with a linked peer that has an open, empty copy. `effects` are those of the
+/// link.
+fn merges(node: &mut Node<Memory>, peer: &NodeId, mut effects: Vec<Effect>) -> Vec<Effect> {
+    receives(node, peer, Message::Attach { table: table(), seq: 0 });
+    effects.extend(receives(node, peer, atomic(AtomicMessage::Ready)));
+    effects.extend(receives(node, peer, Message::Join(JoinState::Joined)));
+    effects.extend(tick(node, NOW.0));
+    syncs(node, peer, effects, Begin::default());
+    let effects = receives(node, peer, atomic(AtomicMessage::CaughtUp { wants_reply: false }));
+    assert!(!node.is_merging_with(table(), peer.incarnation()));
+    effects
+}
+
 /// Links a peer with an open copy, which says that it leads. The peer answers a probe.
 fn links_leader(node: &mut Node<Memory>, leader: &NodeId) -> Vec<Effect> {
     let address = format!("{}:1", leader.name);
     let member = Member { id: leader.clone(), address, ..node.members().me().member.clone() };
     let members = vec![Member { linked_to: Vec::new(), ..member }];
     node.handle(NOW, Event::Linked { peer: leader.clone(), site: String::new(), members });
-    receives(node, leader, declaration());
-    receives(node, leader, atomic(AtomicMessage::Ready));
-    let effects = receives(node, leader, follows(&[leader], true));
+    let effects = receives(node, leader, declaration());
+    receives(node, leader, follows(&[leader], true));
+    let effects = merges(node, leader, effects);
     echoes(node, leader, effects)
 }
 
@@ -163,9 +176,8 @@ fn a_reply_waits_for_the_write_that_it_names() {
     let message = atomic(AtomicMessage::Reply { id, attempt, reply: reply.clone() });
     assert_eq!(answer(receives(&mut node, &leader, message)), None);
     assert_eq!(answer(tick(&mut node, NOW.0 + 10_000)), None);
-    receives(&mut node, &leader, Message::Join(JoinState::Joined));
     let seen = [(leader.incarnation(), 1)].into_iter().collect();
-    let effects = tick(&mut node, NOW.0 + 20_000);
+    let effects = receives(&mut node, &leader, Message::Attach { table: table(), seq: 1 });
     let effects = syncs(&mut node, &leader, effects, Begin { seen, ..Begin::default() });
     assert_eq!(answer(effects), Some(reply));
 }
@@ -216,10 +228,8 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     let mut node = begun();
     node.create(NOW, "t", Declaration::default()).unwrap();
     let leads = |node: &Node<Memory>| node.tables().with(table(), |table| table.leads());
-    let mut effects = links(&mut node, &peer());
-    effects.extend(receives(&mut node, &peer(), Message::Join(JoinState::Joined)));
-    effects.extend(tick(&mut node, NOW.0));
-    syncs(&mut node, &peer(), effects, Begin::default());
+    let effects = links(&mut node, &peer());
+    merges(&mut node, &peer(), effects);
     node.collect_leases(NOW, table());
     assert!(!leads(&node), "the peer may follow another leader");
     let effects = receives(&mut node, &peer(), follows(&[&me(), &peer()], true));
@@ -255,8 +265,8 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
         let mut handle = |later, event| node.handle(Millis(now + later), event);
         let from = peer().incarnation();
         handle(0, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
-        let following = follows(&[&me(), &peer()], true);
-        for message in [declaration(), Message::Join(JoinState::Joined), following] {
+        let ready = atomic(AtomicMessage::Ready);
+        for message in [declaration(), Message::Join(JoinState::Joined), ready] {
             handle(0, Event::Received { from, message });
         }
         handle(1_000, Event::Tick { wall: Millis(now) });
@@ -272,8 +282,8 @@ fn a_leader_goes_on_without_the_silent_sync_of_a_peer_whose_links_keep_breaking(
 fn a_node_without_a_link_to_the_leader_asks_through_a_peer() {
     let mut node = begun();
     let leader = named("a");
-    links(&mut node, &peer());
-    receives(&mut node, &peer(), atomic(AtomicMessage::Ready));
+    let effects = links(&mut node, &peer());
+    merges(&mut node, &peer(), effects);
     receives(&mut node, &peer(), follows(&[&leader, &peer()], true));
     let way = [&me(), &peer(), &leader].map(NodeId::incarnation);
     let sent = bodies(asks(&mut node), &peer());

@@ -12,6 +12,7 @@ mod folding;
 mod islands;
 mod leftovers;
 mod memory;
+mod merging;
 mod paths;
 mod pausing;
 mod peers;

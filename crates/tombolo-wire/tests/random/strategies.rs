@@ -129,6 +129,8 @@ fn following() -> impl Strategy<Value = Following> {
 fn atomic_message() -> impl Strategy<Value = AtomicMessage> {
     prop_oneof![
         Just(AtomicMessage::Ready),
+        Just(AtomicMessage::Defer),
+        any::<bool>().prop_map(|wants_reply| AtomicMessage::CaughtUp { wants_reply }),
         following().prop_map(AtomicMessage::Following),
         (path(), number(), relayable()).prop_map(|(path, serial, body)| {
             AtomicMessage::Relayed { path, serial, body: body.into() }

@@ -73,7 +73,7 @@ impl Engine {
             declaration: table.declaration(),
             writable: table.is_writable(),
             missing: Vec::new(),
-            strangers: Vec::new(),
+            merging: Vec::new(),
             mismatches: Vec::new(),
             held: Vec::new(),
             epoch: table.epochs().current(),

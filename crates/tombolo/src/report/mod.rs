@@ -265,7 +265,7 @@ fn table(
         format!("declared {} here and {theirs} on {}", view.declaration, names.name(*peer))
     });
     let syncs = engine.tables().syncs(view.id);
-    let missing: BTreeSet<_> = view.missing.iter().chain(&view.strangers).collect();
+    let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
     let held = view.held.iter().map(|held| held_status(held, names, &engine.me().name)).collect();
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.

@@ -63,12 +63,32 @@ impl<T: Tables> Node<T> {
         self.cx.catalog.iter().any(|(_, known)| known.declaration.is_zonal())
     }
 
-    /// The lowest name among this node and its joined peers. With zonal tables, only the peers of
+    /// Returns true if the linked `peer` belongs to another side of a network partition, and the
+    /// merge of the two sides has not ended. The peer must not count for a majority, because each
+    /// side may have a leader of its own.
+    pub fn is_on_other_side(&self, peer: Incarnation) -> bool {
+        self.leaders.is_on_other_side(&self.cx, peer)
+    }
+
+    /// Returns true if `peer` replicates `table`, but does not take part in the choice of its leader
+    /// yet, because one of the two nodes has not caught up.
+    pub fn is_merging_with(&self, table: TableId, peer: Incarnation) -> bool {
+        self.cx.catalog.has(table) && self.leaders.merging_peers(table).any(|it| it == peer)
+    }
+
+    /// The lowest name among this node and the joined peers of its side. With zonal tables, only the peers of
     /// its own site count.
     pub fn leader_name(&self) -> &str {
         let is_zonal = self.has_zonal_tables();
         let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_far(peer.incarnation()));
-        &self.cx.joined_peers().filter(counts).fold(&self.cx.settings.id, Ord::min).name
+        let is_own_side = |peer: &&NodeId| !self.is_on_other_side(peer.incarnation());
+        &self
+            .cx
+            .joined_peers()
+            .filter(counts)
+            .filter(is_own_side)
+            .fold(&self.cx.settings.id, Ord::min)
+            .name
     }
 
     /// Milliseconds for which this node has had a write that `member` has not reported, in any
@@ -157,7 +177,7 @@ impl<T: Tables> Node<T> {
             declaration: known.declaration.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(is_missing).collect(),
-            strangers: self.leaders.strangers(id).collect(),
+            merging: self.leaders.merging_peers(id).collect(),
             mismatches: known
                 .mismatches
                 .iter()

@@ -1,0 +1,93 @@
+//! Leaders during a merge that takes long (rule 12, "Merging peers").
+//!
+//! Node 0 has the lowest name, so it leads in the end. A scenario makes a merge long by blocking
+//! the connection that carries the sync response, once that response has begun.
+
+use crate::scenario;
+
+/// Cuts node 0 off from the nodes 1 and 2.
+const PARTITION: &str = "declare policy=newest consistency=ordered
+    start all
+    link all
+    wait 100
+    cut 0 1
+    cut 0 2
+    wait 200
+    leads 0
+    leads 1
+";
+
+/// The end of a scenario: all merges finish, and node 0 leads alone.
+const ONE_LEADER: &str = "wait 600
+    heal 0 2
+    wait 300
+    led
+    leads 0
+    whole";
+
+/// Returns the lines that link `requester` and `responder` again, and delay the sync response.
+fn slow_sync(requester: usize, responder: usize) -> String {
+    format!(
+        "heal {requester} {responder}
+        come {requester} {responder} begun
+        hold {responder} {requester} messages 500
+        wait 100
+        "
+    )
+}
+
+#[test]
+fn a_node_that_has_missed_writes_waits_alone() {
+    let script = "leads 1
+        fails leads 0
+        claim 2 lock b
+        wait 50
+        done 2
+        ";
+    let heal = slow_sync(0, 1);
+    scenario(3, &format!("{PARTITION}claim 1 k v\nwait 50\n{heal}{script}{ONE_LEADER}"));
+}
+
+#[test]
+fn sides_that_have_both_written_keep_their_leaders() {
+    let writes = "claim 0 j v\nclaim 1 k v\nwait 50\n";
+    for heal in [slow_sync(0, 1), slow_sync(1, 0)] {
+        scenario(3, &format!("{PARTITION}{writes}{heal}leads 0\nleads 1\n{ONE_LEADER}"));
+    }
+}
+
+#[test]
+fn the_larger_side_goes_on_although_only_the_other_side_has_written() {
+    let heal = slow_sync(1, 0);
+    scenario(3, &format!("{PARTITION}claim 0 k v\nwait 50\n{heal}leads 1\n{ONE_LEADER}"));
+}
+
+/// Node 2 could not hand the replies of node 0 to its clients without the earlier writes of node 0.
+#[test]
+fn a_leader_stays_until_its_followers_have_the_writes_of_the_other_side() {
+    let script = "claim 0 k v
+        wait 50
+        hold 1 2 messages 500
+        heal 0 1
+        wait 300
+        expect 1 k v
+        expect 2 k -
+        leads 1
+        ";
+    scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}"));
+}
+
+#[test]
+fn a_restarted_node_does_not_stop_the_leader_that_lacks_its_snapshot() {
+    let script = "claim 0 k v
+        wait 50
+        reload 0
+        heal 0 1
+        come 1 0 begun
+        hold 0 1 messages 500
+        wait 100
+        leads 1
+        fails leads 0
+        ";
+    scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}"));
+}
