@@ -56,6 +56,11 @@ pub struct Config {
     pub short_losses: bool,
     /// Milliseconds without an answer after which a node begins a cluster.
     pub begin_after: u64,
+    /// Number of new nodes that must be linked before they begin a cluster, if any.
+    pub expect: Option<usize>,
+    /// Puts a proxy between the sites, which accepts the connections of a starting node even while
+    /// the network behind the proxy is cut.
+    pub proxied: bool,
     /// Probability, in percent, that a dialled process does not answer.
     pub mute: usize,
     /// The node that receives everything late, if any.
@@ -74,6 +79,8 @@ pub struct Config {
     pub whole_at_end: bool,
     /// Enables snapshots on disk, from which restarted nodes read their tables.
     pub snapshots: bool,
+    /// Lets a node restart from an older or unfinished snapshot, or without its snapshot.
+    pub damaged_disks: bool,
     /// Enables bit flips in packets between two nodes.
     pub flipped_bits: bool,
     /// Enables programs that declare a table differently from others.
@@ -115,6 +122,8 @@ impl Config {
             twins: rng.chance(8),
             short_losses: rng.chance(10),
             begin_after: 120,
+            expect: None,
+            proxied: false,
             mute: [0, 10, 50][rng.below(3)],
             slow: rng.chance(15).then_some(1),
             flapping: [8, 20, 45][rng.below(3)],
@@ -124,6 +133,7 @@ impl Config {
             waiting_bytes: Limits::default().waiting_bytes,
             whole_at_end: crowd || rng.chance(60),
             snapshots: rng.chance(40),
+            damaged_disks: true,
             flipped_bits: rng.chance(10),
             disagree: rng.chance(12),
             // Drawn from a copy of the generator, so that the other parameters of a seed stay the
@@ -170,6 +180,7 @@ impl Config {
             dropping: false,
             one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
             snapshots: faults.snapshots || calm && rng.chance(50),
+            damaged_disks: true,
             database: true,
             calm,
             short_of_memory,
@@ -201,6 +212,7 @@ impl Config {
         self.sites = 2 + rng.below(2);
         self.nodes = self.nodes.max(self.sites + rng.below(3));
         self.rescoping = !self.calm && rng.chance(25);
+        self.proxied = self.snapshots && rng.clone().chance(70);
         for table in &mut self.tables {
             let zonal = Declaration { consistency: Consistency::Zonal, ..table.clone() };
             if zonal.check().is_ok() && rng.chance(90) {
@@ -249,6 +261,8 @@ impl Config {
             twins: false,
             short_losses: false,
             begin_after: 40,
+            expect: None,
+            proxied: false,
             mute: 0,
             slow: None,
             flapping: 0,
@@ -258,6 +272,7 @@ impl Config {
             one_step_bytes: 0,
             whole_at_end: false,
             snapshots: false,
+            damaged_disks: false,
             flipped_bits: false,
             disagree: false,
             dropping: true,
@@ -292,6 +307,7 @@ impl Config {
             patience: 40,
             steady_after: 200,
             begin: BeginRule {
+                expect: self.expect,
                 after: Some(self.begin_after),
                 after_closed: 20,
                 ..BeginRule::default()

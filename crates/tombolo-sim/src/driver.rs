@@ -5,7 +5,7 @@
 //! or the thread that gets a lock first.
 
 use crate::fault::Fault;
-use crate::invariant::{check_begin, check_lost, check_open};
+use crate::invariant::{check_begin, check_lost, check_open, check_site_restart};
 use crate::network::{Channel, Lane};
 use crate::process::Process;
 use crate::requests::ReceivedRequest;
@@ -36,6 +36,7 @@ impl World {
         let born = self.steady();
         self.procs.push(Process {
             has_restored: false,
+            has_zonal_snapshot: false,
             slot,
             id,
             incarnation,
@@ -247,6 +248,13 @@ impl World {
             Notice::Joined { begun } => {
                 self.procs[process].joined = true;
                 if begun && let Err(violation) = check_begin(self, process) {
+                    self.found.get_or_insert(violation);
+                }
+            }
+            Notice::SiteRestarted => {
+                self.procs[process].joined = true;
+                self.sight(Sight::SiteRestart);
+                if let Err(violation) = check_site_restart(self, process) {
                     self.found.get_or_insert(violation);
                 }
             }

@@ -37,15 +37,16 @@ impl World {
                 let address = format!("n{slot}:1");
                 let offset = self.procs[dialer].node.clock().ahead();
                 self.event(dialer, Event::TimeRefused { address, ahead, offset });
-                Met::Process
+                Met::Refusal
             }
             Some(peer) => {
                 self.tell_superseded(dialer, peer);
                 self.tell_superseded(peer, dialer);
                 let taken = self.is_taken(peer, dialer);
                 self.tell_taken(dialer, taken);
-                Met::Process
+                Met::Refusal
             }
+            None if cut && self.meets_proxy(dialer, slot) => Met::Process,
             None if cut && self.network.rejects.contains(&(mine, slot)) => Met::Closed,
             // Some firewalls refuse blocked connections, as if nothing listened at the port.
             None if cut && self.config.flapping > 0 && self.rng.chance(10) => Met::Closed,
@@ -54,6 +55,13 @@ impl World {
         };
         self.procs[dialer].met.insert(slot, met.clone());
         self.event(dialer, Event::Dialled { address: format!("n{slot}:1"), met });
+    }
+
+    /// Tests if a process dials a node through the proxy between their sites.
+    fn meets_proxy(&self, dialer: usize, slot: usize) -> bool {
+        let me = &self.procs[dialer];
+        let is_far = self.config.site_of(me.slot) != self.config.site_of(slot);
+        self.config.proxied && is_far && !me.joined
     }
 
     fn met(&self, peer: usize) -> Met {

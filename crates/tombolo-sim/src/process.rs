@@ -19,6 +19,8 @@ pub struct PausedState {
 pub struct Process {
     /// True once a table was loaded from a snapshot.
     pub(crate) has_restored: bool,
+    /// True once a zonal table was loaded from a snapshot.
+    pub(crate) has_zonal_snapshot: bool,
     /// Number of the node.
     pub slot: usize,
     /// Full node id.

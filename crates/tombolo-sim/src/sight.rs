@@ -98,6 +98,8 @@ listed! {
     WatchReset,
     /// A process started from a snapshot on the disk of its node.
     FromSnapshot,
+    /// A process that could not reach its cluster restarted its site from its snapshots.
+    SiteRestart,
     /// All processes ended at once.
     AllStopped,
     /// All processes ended at once, and no client wrote until the cluster had settled again.

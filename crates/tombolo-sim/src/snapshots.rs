@@ -98,6 +98,7 @@ impl World {
             // Usually pick the newest snapshot. Sometimes the disk was lost, or has an older or
             // unfinished file.
             let chosen = match self.rng.below(20) {
+                _ if !self.config.damaged_disks => kept.last().cloned(),
                 0..2 => None,
                 2..4 => cut,
                 4..7 => {
@@ -119,6 +120,7 @@ impl World {
             blackout.moments.entry(id).or_default().push(saved(&snapshot));
         }
         let Snapshot { name, declaration, epochs, members, frames } = snapshot;
+        let is_zonal = declaration.is_zonal();
         let node = &mut self.procs[process].node;
         let restored = node.restore(now, &name, declaration, epochs, &members);
         if let Err(DeclareError::Dropped(_)) = restored {
@@ -126,6 +128,7 @@ impl World {
         }
         let (_, effects) = restored.expect("the snapshot has a valid declaration");
         self.procs[process].has_restored = true;
+        self.procs[process].has_zonal_snapshot |= is_zonal;
         self.carry_out(process, effects);
         let mut came = Replayed::More;
         for frame in frames {

@@ -8,13 +8,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict};
+use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 use super::value::{
-    ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FILE, FILTER,
-    FOLDER, HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE, RATE, SECRETS,
-    SEEDS, SIZE, SOCKET, THREADS, TRUTH, ZONE,
+    ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FAILOVER_SCOPE,
+    FILE, FILTER, FOLDER, HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE,
+    RATE, SECRETS, SEEDS, SIZE, SOCKET, THREADS, TRUTH, ZONE,
 };
 use super::{Setting, Sources};
 use crate::misuse::Misuse;
@@ -92,6 +92,10 @@ settings! {
     /// address, with the host that other nodes dial].
     "advertise-resp" advertise_resp: Option<String> = HOST_PORT;
 
+    /// Group of nodes that shares one master, for Sentinels and health checks: the cluster, or each
+    /// site. A site with its own master keeps its clients while it is cut off. Set it on all nodes.
+    "failover-scope" failover_scope: FailoverScope = FAILOVER_SCOPE, default "cluster";
+
     /// Address for health, metrics and status over HTTP.
     "http" http: SocketAddr = SOCKET, default "127.0.0.1:7380";
 
@@ -102,7 +106,8 @@ settings! {
     /// PostgreSQL database where the nodes register themselves. May be repeated.
     "discovery" discovery: Vec<String> = DISCOVERY;
 
-    /// Time after which a node begins a new cluster if no known address answers, or never.
+    /// Time after which a node begins a new cluster if no known address answers, or never. A site
+    /// that restarts during a network partition serves from its snapshots after this time.
     "begin-after" begin_after: Option<Duration> = PATIENCE, default "30s";
 
     /// Begins a cluster only when this many new nodes are linked, this one included.

@@ -59,6 +59,8 @@ struct Dial {
     /// The last time that a dial found anything other than a closed port or this node itself, or
     /// else the time that the address became known.
     met_other: Millis,
+    /// The last time that a dial ended in [`Met::Refusal`].
+    refused_at: Option<Millis>,
     pause: u64,
     next: Millis,
 }
@@ -76,6 +78,7 @@ impl Dial {
             met: None,
             met_process: now,
             met_other: now,
+            refused_at: None,
             pause,
             next: now,
         }
@@ -83,6 +86,11 @@ impl Dial {
 
     fn is_wanted(&self) -> bool {
         self.discovered || self.advertised
+    }
+
+    /// True if only a forgotten member has this address.
+    fn is_abandoned(&self) -> bool {
+        self.forgotten && !self.discovered
     }
 
     /// True if a link to `peer` counts as one to this address. The owner may still be an earlier
@@ -98,13 +106,13 @@ impl Dial {
         match &self.met {
             // Operators forget members that will not come back. Their addresses must not hold up a
             // new cluster.
-            _ if self.forgotten && !self.discovered => false,
+            _ if self.is_abandoned() => false,
             None => true,
             Some(_) if rule.at_once => false,
             Some(Met::Silence) => !long,
             Some(Met::Closed) => !long && !closed,
             Some(Met::Node(peer)) if *peer == *me => !long && !closed,
-            Some(Met::Process | Met::Stranger | Met::Node(_)) => true,
+            Some(Met::Process | Met::Refusal | Met::Stranger | Met::Node(_)) => true,
         }
     }
 }
@@ -186,7 +194,7 @@ impl Dials {
         // Processes come and go with new addresses, so the list needs a limit. Addresses from
         // discovery stay, because discovery reports them only when its answer changes.
         let known = self.addresses.iter();
-        let forgotten = known.filter(|(_, dial)| dial.forgotten && !dial.discovered);
+        let forgotten = known.filter(|(_, dial)| dial.is_abandoned());
         let started = |dial: &Dial| dial.owner.as_ref().map_or(0, |owner| owner.started);
         if forgotten.clone().count() > FORGOTTEN
             && let Some((oldest, _)) = forgotten.min_by_key(|(_, dial)| started(dial))
@@ -227,7 +235,7 @@ impl Dials {
             return;
         };
         // A forgotten member may live behind a long split, so its address is tried now and then.
-        let rarely = dial.forgotten && !dial.discovered;
+        let rarely = dial.is_abandoned();
         let longest = self.pause.1 * if rarely { RARELY } else { 1 };
         dial.dialling = false;
         dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
@@ -240,6 +248,9 @@ impl Dials {
             if met != Met::Silence {
                 dial.met_process = now;
             }
+        }
+        if met == Met::Refusal {
+            dial.refused_at = Some(now);
         }
         if let Met::Node(peer) = &met {
             dial.linked = linked;
@@ -288,10 +299,32 @@ impl Dials {
         self.unready(|dial| dial.is_obstacle(&self.me, rule, now))
     }
 
+    /// Returns true if the last dial of an address that is not linked ended in a refusal.
+    pub(super) fn is_refused(&self) -> bool {
+        self.unlinked_dials().any(|dial| dial.met == Some(Met::Refusal))
+    }
+
+    /// Returns true if the addresses that are not linked look as they do in a network partition:
+    /// the last dial of each reached no other node, and none was refused within `timeout`.
+    pub(super) fn are_unreachable(&self, timeout: u64, now: Millis) -> bool {
+        self.unlinked_dials().all(|dial| match &dial.met {
+            _ if dial.refused_at.is_some_and(|at| now.since(at) < timeout) => false,
+            None | Some(Met::Refusal) => false,
+            Some(Met::Node(peer)) => *peer == self.me,
+            Some(Met::Process | Met::Stranger | Met::Closed | Met::Silence) => true,
+        })
+    }
+
+    /// The addresses at which a node is expected, and which are not linked.
+    fn unlinked_dials(&self) -> impl Iterator<Item = &Dial> {
+        let dials = self.addresses.values();
+        dials.filter(|dial| dial.is_wanted() && !dial.linked && !dial.is_abandoned())
+    }
+
     /// Returns true unless every address is linked, or is known to have no other process.
     pub(super) fn may_miss_nodes(&self) -> bool {
         let may_run = |dial: &Dial| match &dial.met {
-            _ if dial.forgotten && !dial.discovered => false,
+            _ if dial.is_abandoned() => false,
             Some(Met::Closed) => false,
             Some(Met::Node(peer)) => *peer != self.me,
             _ => true,
@@ -307,7 +340,7 @@ impl Dials {
     fn unready(&self, counts: impl Fn(&Dial) -> bool) -> Vec<Unready> {
         let unlinked = self.addresses.iter().filter(|(_, dial)| dial.is_wanted() && !dial.linked);
         let unready = unlinked.filter(|(_, dial)| counts(dial)).map(|(address, dial)| {
-            let met = matches!(dial.met, Some(Met::Process | Met::Stranger | Met::Node(_)));
+            let met = !matches!(dial.met, None | Some(Met::Closed | Met::Silence));
             Unready::Address { address: address.clone(), met }
         });
         unready.collect()

@@ -76,10 +76,12 @@ pub enum Event {
         /// The outcome of the attempt.
         met: Met,
     },
-    /// Ops to a peer flow again after its full queue was dropped.
+    /// The ops of a table go to a peer again, after the link's full queue has dropped some.
     Resumed {
         /// The peer.
         peer: Incarnation,
+        /// The table, whose requests may have been dropped too.
+        table: TableId,
     },
     /// This node, as leader of the table, has answered one of its own requests, or a relayed one.
     Answered {
@@ -142,9 +144,12 @@ impl Event {
 pub enum Met {
     /// A Tombolo node answered, with or without a link. The node may be the dialling node itself.
     Node(NodeId),
-    /// A process that cannot be linked: it stays silent, disconnects, or one side refuses the
-    /// other.
+    /// Something accepted the connection, but the handshake did not end. It may be a node that
+    /// hangs, or a proxy that cannot reach the node behind it.
     Process,
+    /// A Tombolo node answered, and one side refused the other, for example because their secrets
+    /// differ. So the network works, and the set-up is wrong.
+    Refusal,
     /// A process that is not a Tombolo node.
     Stranger,
     /// A machine where no process listens at this port.
@@ -294,6 +299,9 @@ pub enum Notice {
         /// True if the node has begun the cluster, since it found none.
         begun: bool,
     },
+    /// The node has reached no running node of its cluster for the bootstrap timeout, and has
+    /// restarted its site from its snapshots. It now counts as joined, and its tables open.
+    SiteRestarted,
     /// This node's cluster and the peer's shared no member, both have data, and they are merging.
     OtherCluster {
         /// The first node of the other cluster that was linked with this node.

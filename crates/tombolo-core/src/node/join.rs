@@ -10,6 +10,25 @@
 //! a linked node that has not joined either, or has had no process for long enough. A process that
 //! answers without linking (it refuses this node, or stays silent) blocks the node for as long as
 //! that lasts.
+//!
+//! # Restarting a site
+//!
+//! That caution would stop a site for as long as a network partition lasts. Suppose that the nodes
+//! `eu1` and `eu2` lose their power, and return before the line to the site `us` does. `expect`
+//! counts the nodes of `us`, and a proxy in front of `us` accepts connections, so neither node may
+//! begin a cluster. Yet a zonal table must take writes whatever the other sites do.
+//!
+//! `eu1` does not need to begin a cluster, because its snapshots prove that it already has one. So
+//! a node with a site and the snapshot of a zonal table *restarts its site*: it counts as joined
+//! once it has reached no joined node for the bootstrap timeout. It is then in the state of a node
+//! that has run through the partition, without the writes after its snapshots. Its tables open
+//! after a sync with each linked peer, so the newest snapshot of the site takes effect. `eu2` may
+//! have lost its disk: it joins `eu1` as it would join any cluster.
+//!
+//! Invariant: a node without the snapshot of a zonal table never restarts a site.
+//!
+//! A node that refuses the link prevents the restart. A refusal shows that the network works, and
+//! that a secret, a certificate or a clock is wrong.
 
 use super::dial::Dials;
 use super::event::Effects;
@@ -41,6 +60,10 @@ pub(super) struct Join {
     /// The names that an operator has forgotten on this node before it joined. They are no longer
     /// expected. Members that are forgotten after a time do not count: they may be beyond a split.
     given_up: BTreeSet<String>,
+    /// True if a zonal table was restored from a snapshot.
+    has_zonal_snapshot: bool,
+    /// The last time that this node, while it had not joined, was linked with a joined peer.
+    cluster_reached: Option<Millis>,
 }
 
 impl Join {
@@ -53,6 +76,8 @@ impl Join {
             lacking: TableId(0),
             told: BTreeMap::new(),
             given_up: BTreeSet::new(),
+            has_zonal_snapshot: false,
+            cluster_reached: None,
         }
     }
 
@@ -135,6 +160,41 @@ impl Join {
     /// Forgets what `peer` was told, because its link is gone or new.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.told.remove(&peer);
+    }
+
+    /// Notes that a zonal table was restored from a snapshot.
+    pub(super) fn on_zonal_snapshot(&mut self) {
+        self.has_zonal_snapshot = true;
+    }
+
+    /// Notes that a joined peer is linked. If that link breaks during the initial sync, the node
+    /// waits for the entire bootstrap timeout again before it restarts its site.
+    pub(super) fn on_cluster_reached(&mut self, now: Millis) {
+        self.cluster_reached = Some(now);
+    }
+
+    /// Returns the bootstrap timeout, if waiting that long can let this node restart its site.
+    pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
+        let is_entitled = self.has_zonal_snapshot && !settings.site.is_empty();
+        settings.begin.after.filter(|_| is_entitled && self.is_pending() && !dials.is_refused())
+    }
+
+    /// Returns true if the node may restart its site now. Discovery need not have answered, because
+    /// its server may be in another site.
+    pub(super) fn may_restart_site(
+        &self,
+        now: Millis,
+        settings: &Settings,
+        links: &Links,
+        dials: &Dials,
+    ) -> bool {
+        let Some(timeout) = self.site_restart_timeout(settings, dials) else { return false };
+        let cut_off_since = self.cluster_reached.unwrap_or(self.searching_since);
+        self.started
+            && now.since(cut_off_since) >= timeout
+            && dials.are_unreachable(timeout, now)
+            // A peer that is joining has reached the cluster, and will fill this node.
+            && links.iter().all(|(_, link)| link.join == Some(JoinState::Searching))
     }
 
     /// Lists the reasons against beginning a cluster, for a node without a peer that has joined.

@@ -65,7 +65,7 @@ impl Membership {
         let evidence = match &met {
             // Another node at the address shows that the member listens there no more.
             Met::Node(_) | Met::Closed | Met::Stranger => Some(Evidence::Refused),
-            Met::Process => Some(Evidence::Answered),
+            Met::Process | Met::Refusal => Some(Evidence::Answered),
             // Packets may be lost on the way, so silence proves nothing.
             Met::Silence => None,
         };

@@ -75,10 +75,10 @@ pub struct BeginRule {
     /// not begin one if an address leads to a node that has joined.
     pub at_once: bool,
     /// Begins a cluster only when this many nodes that have not joined are linked, this node
-    /// included.
+    /// included. It does not hold up a site that restarts from its snapshots.
     pub expect: Option<usize>,
     /// Begins a cluster after no process has answered at any known address for this long; `None`
-    /// for never.
+    /// for never. This *bootstrap timeout* also applies to a site that restarts from its snapshots.
     pub after: Option<u64>,
     /// The waiting time before beginning a cluster, for addresses that refuse connections.
     pub after_closed: u64,

@@ -93,6 +93,12 @@ pub enum Unready {
         /// Number of nodes that are expected to begin the cluster.
         expected: usize,
     },
+    /// The node will restart its site from its snapshots, whatever the other reasons say, once it
+    /// has reached no running node of its cluster for `timeout`.
+    SiteRestart {
+        /// The bootstrap timeout, in milliseconds.
+        timeout: u64,
+    },
     /// The table was not filled yet.
     Filling(TableId),
     /// The table is paused.

@@ -34,7 +34,7 @@ mod watch;
 mod whole;
 mod zombie;
 
-pub use begin::{check_begin, check_open};
+pub use begin::{check_begin, check_open, check_site_restart};
 pub use hide::is_hidden;
 pub(crate) use rest::check_rest;
 pub use watch::{check_watcher, shown_by};

@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `declare TEXT` | sets the table's declaration for nodes that start later |
 //! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
+//! | `expected COUNT` | sets `expect` for nodes that start later |
+//! | `proxied` | lets a proxy accept the dials of starting nodes to sites that are cut off |
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
@@ -126,6 +128,8 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         }
         "declare" => world.config.tables[0] = declaration(&words[1..]),
         "sites" => world.config.sites = number(1),
+        "expected" => world.config.expect = Some(number(1)),
+        "proxied" => world.config.proxied = true,
         "leftovers" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
             let all = words[1] == "all";

@@ -384,3 +384,57 @@ fn a_claim_keeps_the_delivery_of_a_given_id_that_lies_between_those_of_its_site(
          deliver 1 2 ops 99 \n caught-up 2 \n send 2 XAUTOCLAIM k0 h c 0 0 COUNT 1000",
     );
 }
+
+/// The settings that keep a node from beginning a cluster while the other site is cut off.
+const BOOTSTRAP_OBSTACLES: [&str; 3] = ["expected 4", "proxied", "expected 4 \n proxied"];
+
+#[test]
+fn a_site_that_restarts_in_a_partition_serves_and_keeps_the_deletes_of_the_other_site() {
+    let cut = between("cut", "");
+    for obstacle in BOOTSTRAP_OBSTACLES {
+        let story = format!(
+            "send 0 SET k0 a ; SET k1 b ; INCRBY k2 1 \n wait 100
+             {obstacle} \n {cut} reload 0 \n reload 2
+             send 1 DEL k1 ; INCRBY k2 10
+             wait 20 \n shut 0 \n shut 2
+             wait 300
+             read 2 GET k1 = b
+             send 2 DEL k0 ; INCRBY k2 100 \n wait 100
+             whole
+             read 0 EXISTS k1 = 0 \n read 1 EXISTS k0 = 0 \n read 3 GET k2 = 111"
+        );
+        in_two_sites("zonal", &story);
+    }
+}
+
+#[test]
+fn an_empty_node_waits_for_a_node_of_its_site_that_has_snapshots() {
+    let cut = between("cut", "");
+    for obstacle in BOOTSTRAP_OBSTACLES {
+        let story = format!(
+            "send 0 SET k0 a \n wait 100
+             {obstacle} \n {cut} cut 0 2 \n crash 0 \n restart 0 \n dial 0 1
+             wait 300 \n shut 0
+             reload 2 \n heal 0 2 \n link 0 2
+             wait 300
+             read 0 GET k0 = a"
+        );
+        in_two_sites("zonal", &story);
+    }
+}
+
+#[test]
+fn a_site_without_a_zonal_table_waits_for_the_expected_nodes() {
+    let cut = between("cut", "");
+    let story = format!("expected 4 \n {cut} reload 0 \n reload 2 \n wait 300 \n shut 0 \n shut 2");
+    in_two_sites("ordered", &story);
+}
+
+#[test]
+fn a_cluster_without_sites_waits_for_the_expected_nodes_despite_a_zonal_table() {
+    scenario(
+        2,
+        "declare consistency=zonal \n start all \n wait 60 \n link all \n wait 300
+         expected 2 \n cut 0 1 \n reload 0 \n wait 300 \n shut 0 \n whole",
+    );
+}

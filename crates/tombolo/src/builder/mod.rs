@@ -18,12 +18,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{BeginRule, Limits, LivenessTimeouts};
 use tombolo_discovery::Discovery;
+use tombolo_status::FailoverScope;
 use tombolo_wire::hello::Secret;
 
 /// Settings of a node. Every setting has a default. [`NodeBuilder::start`] starts the node.
 pub struct NodeBuilder {
     name: Option<String>,
     zone: Option<String>,
+    failover_scope: FailoverScope,
     strict_numbers: Vec<u8>,
     protocols: RangeInclusive<u16>,
     clusters: Vec<String>,
@@ -78,6 +80,7 @@ impl Default for NodeBuilder {
         NodeBuilder {
             name: None,
             zone: None,
+            failover_scope: FailoverScope::Cluster,
             strict_numbers: Vec::new(),
             protocols: Node::PROTOCOLS,
             clusters: vec!["tombolo".to_owned()],
@@ -186,6 +189,10 @@ impl NodeBuilder {
     /// Two conditions delay the start for as long as they last: a process that accepts the
     /// connection but refuses the link or stays silent, and a discovery back-end that has only
     /// failed. [`Node::open`] then fails with the reason after this time, or 30 s with `None`.
+    ///
+    /// A node with a [zone](NodeBuilder::zone) and the snapshot of a zonal table waits for less. It
+    /// serves from its snapshots once it has reached no running node of its cluster for this time,
+    /// whatever [`NodeBuilder::expect`] says. Only a node that refuses the link prevents that.
     #[must_use]
     pub fn begin_after(mut self, time: impl Into<Option<Duration>>) -> Self {
         self.begin.after = time.into().map(|time| time.as_millis() as u64);
@@ -193,10 +200,10 @@ impl NodeBuilder {
     }
 
     /// Sets the number of new nodes, this one included, that must be linked before they begin a
-    /// cluster. The node waits for them without a limit, and [`NodeBuilder::begin_after`] has no
-    /// effect. Set the size of the cluster on all nodes, so that the halves of a split network
-    /// never begin two clusters. A node that finds a running cluster joins it at once. Default: no
-    /// number.
+    /// cluster. The node waits for them without a limit, unless it has a zone and the snapshot of a
+    /// zonal table: see [`NodeBuilder::begin_after`]. Set the size of the cluster on all nodes, so
+    /// that the halves of a split network never begin two clusters. A node that finds a running
+    /// cluster joins it at once. Default: no number.
     #[must_use]
     pub fn expect(mut self, nodes: usize) -> Self {
         self.begin.expect = Some(nodes);
@@ -315,6 +322,15 @@ impl NodeBuilder {
     #[must_use]
     pub fn zone(mut self, zone: &str) -> Self {
         self.zone = Some(zone.trim_matches('/').to_owned()).filter(|zone| !zone.is_empty());
+        self
+    }
+
+    /// Sets the group of nodes within which [`Node::lacks_majority`] counts: the cluster, or this
+    /// node's [site](NodeBuilder::zone). Give all nodes the same scope. Default:
+    /// [`FailoverScope::Cluster`].
+    #[must_use]
+    pub fn failover_scope(mut self, scope: FailoverScope) -> Self {
+        self.failover_scope = scope;
         self
     }
 

@@ -22,12 +22,21 @@ fn warn_of_other_cluster(peer: &str) {
 }
 
 impl Engine {
+    fn on_site_restarted(&self) {
+        self.membership.note_site_restart();
+        tracing::warn!(
+            "no running node of the cluster is reachable, so this site serves from its snapshots; \
+             its tables merge with those of the other sites when the network partition heals"
+        );
+    }
+
     pub(super) fn notice(self: &Arc<Self>, machine: &Node<Host>, notice: Notice) {
         match notice {
             Notice::Joined { begun: true } => {
                 tracing::info!("began a cluster: there is none at any address that is known");
             }
             Notice::Joined { begun: false } => tracing::info!("joined the cluster"),
+            Notice::SiteRestarted => self.on_site_restarted(),
             Notice::OtherCluster { peer } => warn_of_other_cluster(&peer.name),
             Notice::Adopted { table, peer } => tracing::info!(table, peer, "a table appeared"),
             Notice::Mismatch(mismatch) => tracing::error!("{mismatch}"),

@@ -1,66 +1,132 @@
-//! The one answer to whether a node serves, which at most one side of a split gives: in the
-//! cluster, or in each site.
+//! Decides whether clients should use this node, so that they all stay on one side of a partition.
+//!
+//! Every side of a network partition accepts writes. Suppose that node A is cut off from B and C,
+//! and that both sides have clients: each side then gives out the same lock. So load balancers and
+//! Sentinels send clients only to the nodes that have a majority, here B and C.
+//!
+//! The *electorate* is the set of nodes among which the majority is counted. Only the settings of
+//! the node choose it: the cluster, the node's site, or the voters of the strict tables. If the
+//! tables chose it, one `TOMBOLO CREATE` would change the failover of all databases, and the side
+//! of a partition that has not heard of the table would count differently from the other side.
+//!
+//! Invariant: a peer counts only while writers wait for it. Both facts are one state of
+//! [`Liveness`](tombolo_core::Liveness), which is read on every call. So once A has acknowledged a
+//! write without B and C, no later call finds a majority until one of them is back.
+//!
+//! Within the majority, a node that cannot serve the strict tables leaves the clients to a peer
+//! that can. That never changes which side has the clients, and never leaves that side without any
+//! node for them.
 
 use crate::node::Node;
+use tombolo_status::FailoverScope;
 
 impl Node {
     /// Returns `None` if this node has a majority, and otherwise the reason, as readable text. The
     /// node serves the tables that merge either way.
     ///
-    /// In a cluster with a [zonal](crate::Consistency::Zonal) table, only the members of this
-    /// node's site count. So a site that is cut off serves, although its strict tables refuse.
-    ///
-    /// In any other cluster with strict tables, a node has a majority while it serves them. That
-    /// outlasts the election of a leader.
-    ///
-    /// Otherwise it must be linked with more than half of the [members](Node::members), itself
-    /// included. Exactly half is a majority if it has the member with the lowest name. Members that
-    /// are known to have ended do not count. Silent ones count until they are forgotten.
+    /// A node has a majority while its writers wait for more than half of the
+    /// [members](Node::members), itself included. So a peer stops counting as soon as it is
+    /// unresponsive. Exactly half is a majority if it has the member with the lowest name. Members
+    /// that are known to have ended are left out. Unreachable members are left out only once they
+    /// are forgotten. With [`FailoverScope::Site`], only the members of this node's site count.
     ///
     /// Once a call has found no majority, only peers count with which all tables are synced. So a
-    /// node that returns from a split first gets the writes that it has missed.
+    /// node that returns from a partition first gets the writes that it has missed. A peer from
+    /// the other side of a partition never counts while the two sides have separate leaders.
+    ///
+    /// A node that does not serve the strict tables has no majority while a linked peer in its
+    /// scope serves them.
     pub fn lacks_majority(&self) -> Option<String> {
         let engine = self.engine();
-        let site = self.site_members();
-        let has_voters = site.is_none() && self.handle.strict.has_tables();
-        if let Some(why) = self.handle.strict.outage().filter(|_| has_voters) {
+        let site = self.failover_site();
+        let voters = self.deciding_voters();
+        if let Some(why) = self.strict_obstacle(voters.is_some(), site.as_deref()) {
             engine.membership().note_cut_off();
             return Some(format!("the strict tables are not served: {why}"));
         }
-        let mut members = vec![self.name().to_owned()];
-        {
-            let node = engine.driver().lock_for(None);
-            let others = node.members().others().map(|known| &known.member.id);
-            let liveness = node.liveness();
-            // The voters decide which side serves, also if the other has more members.
-            let counted = others.filter(|id| {
-                if has_voters { liveness.is_linked(id) } else { !liveness.has_surely_ended(id) }
-            });
-            members.extend(counted.map(|id| id.name.clone()));
+        let scope = engine.admission().local().profile.failover_scope;
+        let counts_all_members = voters.is_none() && scope == FailoverScope::Cluster;
+        if counts_all_members && engine.membership().may_lack_members(engine.driver()) {
+            engine.membership().note_cut_off();
+            let why = "no majority: this node has restarted from its snapshots, and has not met \
+                       most nodes of its cluster since. If they are gone, restart it with --begin";
+            return Some(why.to_owned());
         }
-        members.retain(|name| site.as_ref().is_none_or(|site| site.contains(name)));
-        members.sort();
+        let mut electorate = voters.unwrap_or_else(|| self.possibly_running(site.as_deref()));
+        electorate.sort();
         let absent = engine.membership().absent_majority(
             engine.tables(),
             engine.driver(),
             engine.links(),
             self.name(),
-            &members,
+            &electorate,
         );
         absent.map(|absent| {
             format!(
-                "no majority of the {} members: not linked or not synced with {}. If a member is \
-                 gone for good, run `tombolo forget NAME`",
-                members.len(),
+                "no majority of the {} members: no response from, or not synced with, {}. If a \
+                 member is gone for good, run `tombolo forget NAME`",
+                electorate.len(),
                 absent.join(", ")
             )
         })
     }
 
-    /// Returns the names of the members in this node's site, itself included, as far as it has met
-    /// them. `None` unless the cluster has a zonal table and several sites.
+    /// Returns a future that resolves when a peer next becomes unresponsive or loses its link, so
+    /// that this node may have lost its majority. Events count from this call on, not from the
+    /// first poll.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn peer_lost(&self) -> impl Future<Output = ()> + Send {
+        self.engine().membership().peer_lost().notified()
+    }
+
+    /// Returns the voters of the strict tables, if the settings make them the electorate.
+    fn deciding_voters(&self) -> Option<Vec<String>> {
+        self.engine().admission().local().profile.fails_over_with_voters().then_some(())?;
+        let group = self.handle.strict.status()?;
+        let voters: Vec<String> = group.voters().map(|voter| voter.name.clone()).collect();
+        (!voters.is_empty()).then_some(voters)
+    }
+
+    /// Returns the reason why this node does not serve the strict tables, if clients should avoid
+    /// the node for it: because the tables are `required`, or a peer in `site` serves them.
+    fn strict_obstacle(&self, required: bool, site: Option<&[String]>) -> Option<String> {
+        let strict = &self.handle.strict;
+        strict.has_tables().then_some(())?;
+        let why = strict.outage()?;
+        let can_take_over =
+            |name: &String| name != self.name() && site.is_none_or(|site| site.contains(name));
+        (required || strict.serving_nodes().iter().any(can_take_over)).then_some(why)
+    }
+
+    /// Returns this node, and the members in `site` or in the cluster that have not surely ended.
+    fn possibly_running(&self, site: Option<&[String]>) -> Vec<String> {
+        let node = self.engine().driver().lock_for(None);
+        let others = node.members().others().map(|known| &known.member.id);
+        let running = others.filter(|id| !node.liveness().has_surely_ended(id));
+        let in_scope = running.filter(|id| site.is_none_or(|site| site.contains(&id.name)));
+        in_scope.map(|id| id.name.clone()).chain([self.name().to_owned()]).collect()
+    }
+
+    /// Returns the members of this node's site, if clients fail over only among those. `None` if
+    /// the failover scope is the cluster, or if the cluster has one site.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn failover_site(&self) -> Option<Vec<String>> {
+        match self.engine().admission().local().profile.failover_scope {
+            FailoverScope::Cluster => None,
+            FailoverScope::Site => self.own_site_among_several(),
+        }
+    }
+
+    /// Returns the members of this node's site, if the cluster has a zonal table and several sites.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn site_members(&self) -> Option<Vec<String>> {
+        let has_zonal_tables = self.engine().driver().lock_for(None).has_zonal_tables();
+        self.own_site_among_several().filter(|_| has_zonal_tables)
+    }
+
+    /// Returns the names of the members in this node's site, itself included, as far as it has met
+    /// them. `None` if the cluster has no other site.
+    fn own_site_among_several(&self) -> Option<Vec<String>> {
         let engine = self.engine();
         let sites = engine.membership().sites();
         let own = sites.get(self.name())?;
@@ -70,6 +136,6 @@ impl Node {
         let node = engine.driver().lock_for(None);
         let is_far = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let has_others = node.members().others().any(|known| is_far(&known.member.id.name));
-        (has_others && node.has_zonal_tables()).then_some(near)
+        has_others.then_some(near)
     }
 }

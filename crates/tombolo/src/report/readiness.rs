@@ -37,7 +37,9 @@ pub(crate) async fn shut_out(engine: &Engine) -> String {
     loop {
         timer::sleep(LOOK).await;
         let obstacles = engine.driver().lock().obstacles(crate::clock::steady());
-        match obstacles.iter().filter_map(limit).min() {
+        // Waiting does help a node that will restart its site.
+        let will_restart = obstacles.iter().any(|it| matches!(it, Unready::SiteRestart { .. }));
+        match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
             None => since = current().steady(),
             Some(limit) if current().steady() - since >= limit => {
                 return missing(engine, false).join("; ");
@@ -93,6 +95,11 @@ fn text(engine: &Engine, unready: &Unready) -> String {
         Unready::Expected { here, expected } => format!(
             "{here} of {expected} expected nodes are there; if a member is gone for good, run \
              `tombolo forget NAME` on this node"
+        ),
+        Unready::SiteRestart { timeout } => format!(
+            "no running node of the cluster is reachable; after {:?} of that (begin-after), this \
+             site serves from its snapshots",
+            Duration::from_millis(*timeout)
         ),
         Unready::Filling(id) => match progress(engine, *id) {
             Some(progress) => {

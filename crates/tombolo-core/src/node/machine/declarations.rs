@@ -107,6 +107,9 @@ impl<T: Tables> Node<T> {
         self.add_table(now, base, &declaration, &epochs);
         self.cx.catalog.settle(id);
         self.replication.on_restored(id);
+        if declaration.is_zonal() {
+            self.cx.join.on_zonal_snapshot();
+        }
         Ok((id, self.cx.effects.take()))
     }
 

@@ -2,6 +2,7 @@
 
 use super::Node;
 use crate::id::TableId;
+use crate::node::context::Context;
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
 use crate::node::links::Link;
@@ -35,7 +36,15 @@ impl<T: Tables> Node<T> {
         if self.cx.join.has_joined() || self.cx.links.any_joined() {
             return Vec::new();
         }
-        self.cx.join.obstacles(now, &self.cx.settings, &self.cx.links, self.membership.dials())
+        let Context { join, settings, links, .. } = &self.cx;
+        let dials = self.membership.dials();
+        let mut obstacles = join.obstacles(now, settings, links, dials);
+        if !obstacles.is_empty()
+            && let Some(timeout) = join.site_restart_timeout(settings, dials)
+        {
+            obstacles.insert(0, Unready::SiteRestart { timeout });
+        }
+        obstacles
     }
 
     /// Returns true if a table of a node that has joined is not open yet. It does not wait for the
@@ -45,20 +54,32 @@ impl<T: Tables> Node<T> {
         self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_closed)
     }
 
-    /// Joins once a joined peer has filled every table, or begins a cluster if that is allowed.
-    /// Sends the new join state to the peers.
+    /// Joins if that is allowed, and sends the new join state to the peers.
     pub(super) fn drive_join(&mut self, now: Millis) {
-        if self.cx.join.is_pending() {
-            let begun = !self.cx.links.any_joined();
-            // A node that joins half filled would serve reads that miss records.
-            let may = if begun { self.obstacles(now).is_empty() } else { self.has_all_tables(now) };
-            if may {
-                self.cx.join.complete();
-                self.cx.wake_all();
-                self.cx.effects.notify(Notice::Joined { begun });
-            }
+        if self.cx.join.is_pending()
+            && let Some(notice) = self.way_to_join(now)
+        {
+            self.cx.join.complete();
+            self.cx.wake_all();
+            self.cx.effects.notify(notice);
         }
         self.cx.join.tell(&self.cx.links, &mut self.cx.effects);
+    }
+
+    /// Returns the notice for the way in which the node may join now: a joined peer has filled
+    /// every table, the node may begin a cluster, or it may restart its site.
+    fn way_to_join(&mut self, now: Millis) -> Option<Notice> {
+        if self.cx.links.any_joined() {
+            self.cx.join.on_cluster_reached(now);
+            // A node that joins half filled would serve reads that miss records.
+            return self.has_all_tables(now).then_some(Notice::Joined { begun: false });
+        }
+        if self.obstacles(now).is_empty() {
+            return Some(Notice::Joined { begun: true });
+        }
+        let Context { join, settings, links, .. } = &self.cx;
+        let may_restart = join.may_restart_site(now, settings, links, self.membership.dials());
+        may_restart.then_some(Notice::SiteRestarted)
     }
 
     /// Returns true if every table may open.

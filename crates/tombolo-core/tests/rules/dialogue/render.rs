@@ -237,6 +237,7 @@ impl Names {
             Notice::Syncing { .. } | Notice::Filled { .. } => return None,
             Notice::Joined { begun: true } => "begins a cluster".to_string(),
             Notice::Joined { begun: false } => "has joined the cluster".to_string(),
+            Notice::SiteRestarted => "restarts its site".to_string(),
             Notice::OtherCluster { peer } => format!("warns: {} is of another cluster", peer.name),
             Notice::Adopted { table, peer } => format!("adopts {table}, which {peer} declares"),
             Notice::Refused { table, peer, error } => format!("refuses {table} of {peer}: {error}"),

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::Index;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
-use tombolo::Node;
 use tombolo::status::{StrictStatus, Verdict};
+use tombolo::{FailoverScope, Node};
 use tombolo_server::resp::Settings;
 
 use super::{Client, Server, until};
@@ -19,6 +21,10 @@ pub struct Fleet {
     pub settings: Settings,
     /// The setting `expect` of the nodes that start.
     pub expect: Option<usize>,
+    /// The bootstrap timeout of the nodes that start, if it is not the default.
+    pub begin_after: Option<Duration>,
+    /// The failover scope of the nodes that start.
+    pub scope: FailoverScope,
     disks: BTreeMap<String, TempDir>,
 }
 
@@ -28,8 +34,13 @@ impl Fleet {
     }
 
     pub fn with(nodes: &str, settings: Settings) -> Fleet {
+        Fleet::scoped(nodes, settings, FailoverScope::Cluster)
+    }
+
+    pub fn scoped(nodes: &str, settings: Settings, scope: FailoverScope) -> Fleet {
         let (running, addresses, disks) = Default::default();
-        let mut fleet = Fleet { running, addresses, settings, expect: None, disks };
+        let mut fleet =
+            Fleet { running, addresses, settings, expect: None, begin_after: None, scope, disks };
         fleet.start(nodes);
         fleet.until_whole();
         fleet
@@ -42,11 +53,14 @@ impl Fleet {
             let disk =
                 self.disks.entry(name.into()).or_insert_with(|| tempfile::tempdir().unwrap());
             let builder = Node::builder().name(name).data_dir(disk.path().join(name));
-            let builder = builder.join(self.addresses.values().cloned());
+            let builder = builder.join(self.addresses.values().cloned()).failover_scope(self.scope);
             let builder = builder.strict_numbers(self.settings.strict_databases.clone());
             let builder = zone.into_iter().fold(builder, |it, zone| it.zone(zone));
             let builder = self.expect.into_iter().fold(builder, |it, nodes| it.expect(nodes));
-            let server = Server::built(builder, self.settings.clone(), true);
+            let builder = self.begin_after.into_iter().fold(builder, |it, at| it.begin_after(at));
+            // The HTTP port finds its Redis server by `activity`, so no two nodes may share one.
+            let settings = Settings { activity: Arc::default(), ..self.settings.clone() };
+            let server = Server::built(builder, settings, true);
             self.addresses.insert(name.to_owned(), server.node.status().address);
             self.running.insert(name.to_owned(), server);
         }

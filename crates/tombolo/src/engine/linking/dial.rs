@@ -54,9 +54,10 @@ async fn dial_name(engine: &Arc<Engine>, name: &str) -> Dialled {
     }
     let weight = |dialled: &Dialled| match dialled {
         Ok(peer) if peer == engine.me() => 0,
-        Ok(_) => 4,
+        Ok(_) => 5,
         Err(HandshakeError::Closed(_)) => 1,
         Err(HandshakeError::Unreachable(_)) => 2,
+        Err(error) if is_refusal(error) => 4,
         Err(_) => 3,
     };
     let mut results = Vec::new();
@@ -78,7 +79,18 @@ fn met(dialled: Dialled) -> Met {
         Err(HandshakeError::Closed(_)) => Met::Closed,
         Err(HandshakeError::Unreachable(_)) => Met::Silence,
         Err(error) if matches!(error.refusal(), Some(Refusal::NotTombolo)) => Met::Stranger,
+        Err(error) if is_refusal(&error) => Met::Refusal,
         Err(_) => Met::Process,
+    }
+}
+
+/// Returns true if a handshake failed because of the set-up of two nodes, and not the network.
+fn is_refusal(error: &HandshakeError) -> bool {
+    match error.refusal() {
+        // Fault injection stands for a broken network.
+        Some(Refusal::Cut | Refusal::Damaged | Refusal::NotTombolo) => false,
+        Some(_) => true,
+        None => matches!(error, HandshakeError::Tls(_)),
     }
 }
 

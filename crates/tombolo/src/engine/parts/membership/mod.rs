@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use tokio::sync::Notify;
 
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
@@ -45,12 +46,16 @@ pub(crate) struct Membership {
     past: Past,
     /// True until this node has met enough of its cluster to know all tables.
     is_unsure: AtomicBool,
+    /// True if this node has restarted its site from its snapshots, without its cluster.
+    has_restarted_site: AtomicBool,
     /// The profiles of this node and of the members that it has been linked with, by name.
     profiles: Mutex<BTreeMap<String, Profile>>,
     /// The sites of those, and of the members that an earlier process has been linked with.
     sites: Mutex<BTreeMap<String, String>>,
     /// True if this node had no majority when the program last asked.
     was_cut_off: AtomicBool,
+    /// Wakes its waiters when writers have stopped waiting for a peer.
+    peer_lost: Notify,
     /// The time at which the program last asked how old the data is.
     freshness_read: AtomicU64,
 }
@@ -66,9 +71,11 @@ impl Membership {
             expected,
             past,
             is_unsure: AtomicBool::new(past != Past::None),
+            has_restarted_site: AtomicBool::new(false),
             profiles: Mutex::new([(local.id.name.clone(), local.profile.clone())].into()),
             sites: Mutex::new([(local.id.name.clone(), local.profile.site().to_owned())].into()),
             was_cut_off: AtomicBool::new(false),
+            peer_lost: Notify::new(),
             freshness_read: AtomicU64::new(0),
         }
     }
@@ -130,6 +137,17 @@ impl Membership {
         self.profiles.lock().get(name).is_some_and(|it| !it.strict_numbers.contains(&number))
     }
 
+    pub(in crate::engine) fn note_site_restart(&self) {
+        self.has_restarted_site.store(true, Relaxed);
+    }
+
+    /// Returns true if this node has restarted its site, and has not met a majority of its cluster
+    /// since. Its list of members may then lack nodes that run: for example, the snapshot of the
+    /// node that was stopped last says that all others have left.
+    pub(crate) fn may_lack_members(&self, driver: &Driver) -> bool {
+        self.has_restarted_site.load(Relaxed) && self.check_unsure(driver)
+    }
+
     /// Returns true while the cluster may have tables that this node has not heard of. That ends
     /// once it is synced with a majority, or with all nodes that run unless its disk may be lost.
     pub(crate) fn check_unsure(&self, driver: &Driver) -> bool {
@@ -151,6 +169,11 @@ impl Membership {
         self.was_cut_off.store(true, Relaxed);
     }
 
+    /// Returns the signal that a peer has become unresponsive, or that its link has ended.
+    pub(crate) fn peer_lost(&self) -> &Notify {
+        &self.peer_lost
+    }
+
     /// Returns the absent ones among the sorted `members`, if the rest are no majority. See
     /// [`Node::lacks_majority`](crate::Node::lacks_majority).
     pub(crate) fn absent_majority<'m>(
@@ -161,16 +184,20 @@ impl Membership {
         me: &str,
         members: &'m [String],
     ) -> Option<Vec<&'m str>> {
-        let mut present: Vec<String> = if self.was_cut_off.load(Relaxed) {
-            let peers = self.watch_freshness(driver, links, &tables.synced()).members;
-            let synced = peers.into_iter().filter(|peer| peer.reachable && peer.age.is_some());
-            synced.map(|peer| peer.node).collect()
-        } else if links.mesh().has_ended() {
-            // A node that has stopped no longer tells its failure detector that links end.
-            Vec::new()
-        } else {
-            driver.lock_for(None).liveness().linked().map(|peer| peer.name.clone()).collect()
+        let mut present: Vec<String> = {
+            let node = driver.lock_for(None);
+            let awaited = node.liveness().awaited();
+            let own_side = awaited.filter(|peer| !node.is_on_other_side(peer.incarnation()));
+            own_side.map(|peer| peer.name.clone()).collect()
         };
+        if links.mesh().has_ended() {
+            // A node that has stopped no longer tells its failure detector that links end.
+            present.clear();
+        } else if self.was_cut_off.load(Relaxed) {
+            let peers = self.watch_freshness(driver, links, &tables.synced()).members;
+            let synced = peers.iter().filter(|peer| peer.reachable && peer.age.is_some());
+            present.retain(|name| synced.clone().any(|peer| peer.node == *name));
+        }
         present.push(me.to_owned());
         let absent: Vec<&str> =
             members.iter().filter(|name| !present.contains(name)).map(String::as_str).collect();

@@ -1,0 +1,128 @@
+//! Sites that restart from their snapshots during a network partition (`docs/sites.md`).
+
+use std::time::Duration;
+
+use tombolo::Node;
+use tombolo_platform::task::sleep;
+use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{Server, until, web, whole};
+
+const CREATE_ZONAL: &str = "tombolo create sessions consistency zonal index 1";
+
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(4);
+
+fn reasons(server: &Server) -> String {
+    server.node.status().missing.join("; ")
+}
+
+/// Of the site `eu`, n1 returns with a stale snapshot, n2 returns empty, and n3 stays down.
+#[apply(simulated)]
+fn a_site_serves_from_a_stale_snapshot_and_loses_nothing_in_the_heal() {
+    let mut fleet = Fleet::new("n1@eu n2@eu n3@eu n4@us");
+    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    fleet.until_whole();
+    let mut early = fleet.database("n1", 1);
+    early.ask("mset deleted 1 kept 1", "+OK|");
+    early.ask("incrby visits 1", ":1|");
+    early.ask("wait 3 0", ":3|");
+    fleet["n4"].node.admin().cut("n1").unwrap();
+    fleet.stop("n1");
+    let mut late = fleet.database("n2", 1);
+    insist(&mut late, "del deleted");
+    late.ask("incrby visits 10", ":11|");
+    let mut us = fleet.database("n4", 1);
+    until("the other site has the writes", || us.call("get visits") == "11");
+    fleet.isolate("n2 n3");
+    fleet.stop("n2 n3");
+    fleet.wipe("n2");
+
+    fleet.expect = Some(4);
+    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.start("n2@eu");
+    sleep(2 * BOOTSTRAP_TIMEOUT);
+    assert!(reasons(&fleet["n2"]).starts_with("1 of 4 expected"), "an empty node keeps waiting");
+    fleet.start("n1@eu");
+    assert!(reasons(&fleet["n1"]).contains("this site serves from its snapshots"));
+    let mut eu = fleet.database("n2", 1);
+    assert_eq!(eu.call("get kept"), "1");
+    eu.ask("incrby visits 100", ":101|");
+    us.ask("incrby visits 1000", ":1011|");
+
+    fleet["n4"].node.admin().heal();
+    for client in [&mut eu, &mut us] {
+        until("all increments add up", || client.call("get visits") == "1111");
+        until("the delete has returned", || client.call("exists deleted") == 0);
+    }
+}
+
+#[apply(simulated)]
+fn a_site_behind_a_silent_proxy_is_ready_and_refuses_only_its_strict_tables() {
+    let mut fleet = Fleet::new("n1@eu n2@us n3@ap");
+    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    insist(&mut fleet["n1"].connect(), "tombolo create locks consistency strict index 2");
+    fleet.until_voters("n1", "n1 n2 n3");
+    insist(&mut fleet.database("n1", 1), "set k v");
+    let far = ["n2", "n3"].map(|name| fleet[name].node.status().address.parse().unwrap());
+    fleet.stop("n1 n2 n3");
+    let _proxies = far.map(|address| tombolo_platform::current().listen(address).unwrap());
+    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.start("n1@eu");
+    let mut client = fleet.database("n1", 1);
+    assert_eq!(web::get(fleet["n1"].http, "/ready").0, 200);
+    assert_eq!(client.call("get k"), "v");
+    client.ask("set k w", "+OK|");
+    let mut strict = fleet["n1"].connect();
+    let replies = [strict.call("select 2"), strict.call("set lock mine nx")];
+    assert!(replies.iter().any(|reply| reply.get("error").is_some()), "{replies:?}");
+}
+
+/// The snapshot of n3 says that the other nodes have left, yet they run beyond the partition.
+#[apply(simulated)]
+fn a_restarted_site_is_no_majority_of_its_cluster() {
+    let mut fleet = Fleet::new("n1@a n2@b n3@c");
+    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    fleet.until_whole();
+    fleet.stop("n1 n2");
+    insist(&mut fleet.database("n3", 1), "set k v");
+    fleet.stop("n3");
+    fleet.start("n1@a n2@b");
+    for name in ["n1", "n2"] {
+        fleet[name].node.admin().cut("n3").unwrap();
+    }
+    fleet.expect = Some(3);
+    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.start("n3@c");
+    assert_eq!(fleet.database("n3", 1).call("get k"), "v");
+    assert_eq!(fleet["n1"].node.lacks_majority(), None);
+    assert!(fleet["n3"].node.lacks_majority().is_some());
+    fleet.heal();
+    until("the node has met its cluster", || fleet["n3"].node.lacks_majority().is_none());
+}
+
+#[apply(simulated)]
+fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = |builder| Server::built(builder, Settings::default(), true);
+    let far = start(Node::builder().name("n2").zone("us").secret("right"));
+    let address = far.node.status().address;
+    let near = |secret| {
+        let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
+        start(builder.secret(secret).join([address.clone()]).begin_after(BOOTSTRAP_TIMEOUT))
+    };
+    let servers = [near("right"), far];
+    whole(&servers);
+    insist(&mut servers[0].connect(), CREATE_ZONAL);
+    whole(&servers);
+    let [first, far] = servers;
+    drop(first);
+    let second = near("wrong");
+    sleep(2 * BOOTSTRAP_TIMEOUT);
+    let waits_for = reasons(&second);
+    assert!(waits_for.contains("no secret in common"), "{waits_for}");
+    assert!(!waits_for.contains("snapshots"), "{waits_for}");
+    drop(far);
+    until("nobody refuses the node any more", || second.node.status().ready);
+}
