@@ -53,6 +53,8 @@ pub(crate) struct PatientMutex<T> {
 #[derive(Default)]
 pub(crate) struct Congestion {
     threads: AtomicUsize,
+    /// The part of `threads` that runs a large transaction.
+    large_steps: AtomicUsize,
     eased: Notify,
 }
 
@@ -101,6 +103,8 @@ impl Holds {
     pub(crate) fn run<R>(&self, congestion: &Congestion, step: impl FnOnce() -> R) -> R {
         self.steps.fetch_add(1, SeqCst);
         let _leaving = Leaving(&self.steps, None);
+        congestion.large_steps.fetch_add(1, SeqCst);
+        let _large_step = Leaving(&congestion.large_steps, None);
         congestion.join(|| {
             let _running = self.running.read();
             step()
@@ -130,6 +134,16 @@ impl<T> PatientMutex<T> {
         self.inner
             .try_lock_for(PATIENCE)
             .unwrap_or_else(|| self.congestion.join(|| self.inner.lock()))
+    }
+
+    /// Waits until the present holder has released the mutex, unless a large transaction has it or
+    /// waits for it. Writes nothing if the mutex is free.
+    pub(crate) fn wait_for_short_holder(&self) {
+        if self.inner.is_locked() && self.congestion.large_steps.load(SeqCst) == 0 {
+            drop(self.lock());
+        }
+        // `is_locked` is a relaxed load, but the caller must see what the last holder has done.
+        std::sync::atomic::fence(SeqCst);
     }
 
     /// Locks the mutex, unless that takes longer than `patience`.

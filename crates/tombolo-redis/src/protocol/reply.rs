@@ -330,6 +330,11 @@ impl Reply {
         self.bytes.extend_from_slice(rendered);
     }
 
+    /// Inserts rendered pushes at `offset`, which must be the beginning of a reply.
+    pub fn insert(&mut self, offset: usize, rendered: &[u8]) {
+        self.bytes.splice(offset..offset, rendered.iter().copied());
+    }
+
     /// Writes a line of any text, so that nothing in it can pass for a further reply.
     fn text_line(&mut self, kind: u8, text: &str) {
         self.bytes.push(kind);

@@ -1,7 +1,7 @@
 //! CLIENT TRACKING: clients are told when keys change that they have cached.
 
-use crate::support::{Client, Server, pair};
-use serde_json::json;
+use crate::support::{Client, Server, pair, until};
+use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
@@ -259,6 +259,90 @@ fn a_change_is_told_before_the_reply_to_a_later_command() {
         other.call(command);
         client.ask("ping", &(stale("k") + "+PONG|"));
     }
+}
+
+/// Number of keys in a burst of writes. The server reads 256 changes at a time.
+const BURST: usize = 1_500;
+
+fn burst_keys() -> String {
+    (0..BURST).map(|number| format!(" k{number}")).collect()
+}
+
+/// Sends a transaction that changes all keys of the burst, and then runs `last`.
+fn send_burst(writer: &mut Client, last: &str) {
+    let pairs: String = (0..BURST).map(|number| format!(" k{number} v")).collect();
+    writer.send(format!("multi\r\nmset{pairs}\r\n{last}\r\nexec\r\n"));
+}
+
+/// Reads up to the next reply. Returns it, with the keys of the burst that were invalidated before.
+fn reply_after_invalidations(client: &mut Client) -> (Value, usize) {
+    let mut count = 0;
+    loop {
+        let reply = client.reply();
+        if reply[0] != "invalidate" {
+            return (reply, count);
+        }
+        let keys = reply[1].as_array().unwrap().iter();
+        count += keys.filter(|key| key.as_str().unwrap().starts_with('k')).count();
+    }
+}
+
+#[test]
+fn a_reply_follows_the_invalidations_of_all_writes_that_its_command_has_seen() {
+    let servers = pair();
+    for server in &servers {
+        for (options, take) in [("", "blpop jobs 0"), ("bcast", "blpop jobs 0"), ("", "lpop jobs")]
+        {
+            let mut worker = tracking(server, options);
+            worker.call(&format!("mget{}", burst_keys()));
+            let mut writer = server.connect();
+            if take.starts_with('b') {
+                worker.send(format!("{take}\r\n"));
+                until("it waits", || writer.info("clients").contains("blocked_clients:1"));
+                send_burst(&mut writer, "rpush jobs job");
+            } else {
+                send_burst(&mut writer, "rpush jobs job");
+                worker.send(format!("{take}\r\n"));
+            }
+            let mut invalidated = 0;
+            loop {
+                let (reply, count) = reply_after_invalidations(&mut worker);
+                invalidated += count;
+                if !reply.is_null() {
+                    break;
+                }
+                worker.send(format!("{take}\r\n"));
+            }
+            assert_eq!(invalidated, BURST, "{} {options} {take}", server.node.name());
+            (0..4).for_each(|_| drop(writer.reply()));
+        }
+    }
+}
+
+#[apply(simulated)]
+fn in_a_pipeline_the_invalidation_of_an_own_write_lies_between_two_replies() {
+    let server = Server::start(Settings::default());
+    let mut client = tracking(&server, "");
+    client.ask("get a\r\nset a 1\r\nget b", &format!("_|+OK|{}_|", stale("a")));
+    client.ask("multi\r\nset b 1\r\nexec", &format!("+OK|+QUEUED|*1|+OK|{}", stale("b")));
+    client.ask("flushdb", "+OK|>2|$10|invalidate|_|");
+}
+
+#[test]
+fn a_ping_of_a_redirect_target_follows_the_invalidations_of_earlier_writes() {
+    let [leader, server] = pair();
+    let mut target = server.connect();
+    let id = target.call("hello 3")["id"].clone();
+    let mut reader = tracking(&server, &format!("redirect {id}"));
+    reader.call(&format!("mget{}", burst_keys()));
+    // The server finds the writes and the ping at the same moment.
+    let blocked = server.block();
+    let mut writer = leader.connect();
+    send_burst(&mut writer, "rpush jobs job");
+    (0..4).for_each(|_| drop(writer.reply()));
+    target.send("ping\r\n");
+    drop(blocked);
+    assert_eq!(reply_after_invalidations(&mut target), (json!("PONG"), BURST));
 }
 
 #[apply(simulated)]

@@ -60,7 +60,7 @@ pub(crate) use write::Execution;
 use crate::callback::guard::Guard;
 use crate::callback::policy::Judge;
 use crate::callback::resolve::Functions;
-use crate::clock::{ClockOffset, moment, now, steady};
+use crate::clock::{ClockOffset, moment, now, now_and_nanos, steady};
 use crate::codec::Codec;
 use crate::codec::shape::Shape;
 use crate::engine::Engine;
@@ -447,6 +447,38 @@ impl RawTable {
         self.state.time.logged().unwrap_or_else(now)
     }
 
+    /// Returns true if renewals may wait unread, because the process has paused. A deadline that
+    /// has passed by this node's clock is then no proof that its key has expired.
+    #[inline]
+    pub(crate) fn may_lack_renewals(&self, steady: Millis) -> bool {
+        !self.is_strict()
+            && (self.mesh().pauses().is_behind(steady)
+                || self.state.time.is_expiry_check_late(steady))
+    }
+
+    /// Notes that the task of [`RawTable::tell_expiries`] runs.
+    pub(crate) fn note_expiry_check(&self) {
+        self.state.time.note_expiry_check(steady());
+    }
+
+    /// Returns [`RawTable::now`] and the steady time for a step of the locked `table`, and
+    /// [defers its expiries](Table::defer_expiries) if renewals may be missing. Both come from one
+    /// reading of the clock, so no step gets the time after a pause without the deferral.
+    #[inline]
+    fn read_clock(&self, table: &mut Table<ConcurrentStore>) -> (Millis, Millis) {
+        let (now, nanos) = now_and_nanos();
+        let steady = Millis(nanos / 1_000_000);
+        table.defer_expiries(self.may_lack_renewals(steady));
+        (self.state.time.logged().unwrap_or(now), steady)
+    }
+
+    /// Passes the present time to the locked `table`.
+    #[inline]
+    fn set_clock(&self, table: &mut Table<ConcurrentStore>) {
+        let (now, _) = self.read_clock(table);
+        table.set_wall(now);
+    }
+
     /// Returns the offset of [`RawTable::now`] and of the stored times from the cluster time.
     #[inline]
     pub(crate) fn clock_offset(&self) -> ClockOffset {
@@ -501,7 +533,7 @@ impl RawTable {
     /// Runs a short step on the machine, and wakes the writers whose wait it may have ended.
     pub(crate) fn with<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut machine = self.state.machine.lock();
-        machine.table_mut().set_wall(self.now());
+        self.set_clock(machine.table_mut());
         let result = step(machine.table_mut());
         machine.follow_peers();
         // Sync chunks and op acknowledgements pass through here, so check for renewals of deleted
@@ -564,6 +596,18 @@ impl RawTable {
         self.peek(|table| table.changes_since(number, most))
     }
 
+    /// Returns a number that grows whenever a finished write has left changes for watches. It takes
+    /// no lock, so it is a cheap way to find out that a watch has nothing new.
+    pub fn feed_version(&self) -> u64 {
+        self.state.machine.rings()
+    }
+
+    /// Waits for the end of the write that is being applied, if there is one. Readers may see a
+    /// write before [`RawTable::feed_version`] counts it. A large transaction is not waited for.
+    pub fn wait_for_current_write(&self) {
+        self.state.machine.wait_for_short_holder();
+    }
+
     /// Frees old changes of the feed. See [`Table::trim_changes`].
     pub(crate) fn trim_changes(&self, delivered: u64) {
         self.peek(|table| table.trim_changes(delivered));
@@ -577,7 +621,8 @@ impl RawTable {
     /// Does one step of upkeep. Returns true if the current round has more to do.
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.state.machine.lock();
-        let has_more = machine.upkeep(steady(), self.now(), may_sweep);
+        let (now, steady) = self.read_clock(machine.table_mut());
+        let has_more = machine.upkeep(steady, now, may_sweep);
         machine.warn_of_overruns(self.name());
         has_more
     }

@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tombolo_core::{ChangeKind, KeyChange, Kind};
+use tombolo_core::{BacklogReader, ChangeKind, KeyChange, Kind, TooOld};
 use tombolo_data::encoding::composite;
 use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject};
 use tombolo_store::Kept;
@@ -40,6 +40,8 @@ pub struct Watch {
     /// True if the watch emits the table's content before the changes.
     tells_content: bool,
     tells_announcements: bool,
+    /// `Some` for a watch [without payloads](Watch::without_payloads).
+    backlog: Option<BacklogReader>,
     /// Position in the table's content; `None` once all of it has been read.
     content: Option<Content>,
     /// Changes to emit after the events in `told`.
@@ -98,6 +100,7 @@ impl Watch {
             told: VecDeque::new(),
             tells_content: !matches!(start, Start::Now),
             tells_announcements: false,
+            backlog: None,
             content: None,
             changes: VecDeque::new(),
             deadlines: None,
@@ -131,6 +134,21 @@ impl Watch {
         self
     }
 
+    /// Lets the watch emit changes with an empty value, and with a shortened field or member, so
+    /// that neither a large value nor a large transaction causes a [`WatchEvent::Reset`]. This is
+    /// for programs that only need to know which keys have changed, and how.
+    ///
+    /// The table then keeps up to 64 MiB of unread changes for the watch, and one transaction of
+    /// any size besides. Dropping such a watch takes the table's lock.
+    #[must_use]
+    pub fn without_payloads(mut self) -> Watch {
+        let Watch { backlog, table, read, .. } = &mut self;
+        backlog.get_or_insert_with(|| {
+            table.peek(|table| table.add_backlog_reader(*read, Subject::strip_payload))
+        });
+        self
+    }
+
     /// Returns the next event, or `None` once the node has ended or the table was dropped.
     ///
     /// # Cancel safety
@@ -159,6 +177,12 @@ impl Watch {
     pub fn cursor(&self) -> Cursor {
         let number = (self.content.is_none() && self.told.is_empty()).then(|| self.reach());
         Cursor { process: self.table.me(), table: self.table.id(), number }
+    }
+
+    /// Returns an upper bound of the events that the table's changes so far will still cause. Takes
+    /// the table's lock.
+    pub fn pending_events(&self) -> u64 {
+        self.table.start_feed().saturating_sub(self.reach()) + self.told.len() as u64
     }
 
     /// Returns the bytes of the keys and values that the watch keeps until they are taken.
@@ -300,11 +324,13 @@ impl Watch {
             Found::Changes(found) => {
                 self.read = found.back().map_or(self.read, |change| change.number);
                 self.changes.extend(found);
+                // The backlog need not keep what has come through the inbox.
+                if self.backlog.is_some() {
+                    let _ = self.read_feed(0);
+                }
             }
             Found::Behind => {
-                let Ok(found) = self.table.changes_since(self.read, BATCH) else {
-                    return Looked::TooOld;
-                };
+                let Ok(found) = self.read_feed(BATCH) else { return Looked::TooOld };
                 if is_over && found.is_empty() {
                     return Looked::Idle;
                 }
@@ -315,6 +341,12 @@ impl Watch {
             }
         }
         Looked::Progress
+    }
+
+    /// Returns at most `most` of the changes that follow `read`.
+    fn read_feed(&self, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        let Some(reader) = self.backlog else { return self.table.changes_since(self.read, most) };
+        self.table.peek(|table| table.changes_with_backlog(reader, self.read, most))
     }
 }
 
@@ -329,6 +361,9 @@ impl Stream for Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         self.table.hub().remove(&self.span, &self.inbox);
+        if let Some(reader) = self.backlog {
+            self.table.peek(|table| table.remove_backlog_reader(reader));
+        }
     }
 }
 

@@ -1,6 +1,19 @@
-//! Queue of the invalidations that have yet to be sent to a tracking client.
+//! Queue of the invalidations that have yet to be sent to a tracking client, and their order among
+//! the client's replies.
+//!
+//! A worker has cached `price`, and waits in `BLPOP jobs`. Another client changes `price`, and then
+//! pushes a job. If the job reached the worker first, the worker would use the old price. So
+//! invalidations must precede the replies that may depend on later writes.
+//!
+//! The keys of the command itself are the exception. If `price` changes just after `GET price` has
+//! read it, an invalidation before the reply would leave the old value in the cache for good.
+//! [`Stale::write_around`] therefore puts the invalidations of the command's own keys behind its
+//! reply, as Redis does, and all others before the reply.
 
+use std::collections::BTreeSet;
 use std::mem::take;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
@@ -22,6 +35,19 @@ pub(crate) const CHANNEL: &str = "__redis__:invalidate";
 pub(crate) struct Stale {
     waiting: Mutex<Waiting>,
     account: Account,
+    /// True once another client has redirected its invalidations to this client.
+    is_redirect_target: AtomicBool,
+}
+
+/// What the current command of a tracking client has used.
+#[derive(Default)]
+pub(crate) struct CommandKeys {
+    /// The keys that the command names or has read.
+    pub(crate) keys: BTreeSet<Box<[u8]>>,
+    /// True if the client will cache a value that the command has read.
+    pub(crate) is_cached: bool,
+    /// True if the command empties a database.
+    pub(crate) flushes: bool,
 }
 
 #[derive(Default)]
@@ -36,15 +62,17 @@ struct Waiting {
     waker: Option<Waker>,
 }
 
-impl Waiting {
-    fn is_empty(&self) -> bool {
-        self.messages.is_empty() && !self.all && self.lost_redirect.is_none()
-    }
-}
-
 impl Stale {
     pub(crate) fn new(account: Account) -> Stale {
-        Stale { waiting: Mutex::default(), account }
+        Stale { waiting: Mutex::default(), account, is_redirect_target: false.into() }
+    }
+
+    pub(crate) fn note_redirect(&self) {
+        self.is_redirect_target.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_redirect_target(&self) -> bool {
+        self.is_redirect_target.load(Ordering::Relaxed)
     }
 
     /// Queues one invalidation message for these keys.
@@ -106,16 +134,55 @@ impl Stale {
     /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
     /// because it would mistake them for replies.
     pub(crate) fn write(&self, listens: bool, reply: &mut Reply) {
+        if let Some(waiting) = self.take_waiting() {
+            waiting.render(listens, reply);
+        }
+    }
+
+    /// Writes the queued messages around the reply to `command`, which begins at `start` and ends
+    /// the buffer. The protocol must be RESP3. Returns the new position of that reply.
+    pub(crate) fn write_around(
+        &self,
+        command: &CommandKeys,
+        start: usize,
+        reply: &mut Reply,
+    ) -> Range<usize> {
+        let end = reply.len();
+        let Some(mut after) = self.take_waiting() else { return start..end };
+        let mut before = Waiting { all: after.all && !command.flushes, ..Waiting::default() };
+        after.all &= command.flushes || command.is_cached;
+        for keys in take(&mut after.messages) {
+            let (own, others): (Vec<_>, Vec<_>) =
+                keys.into_iter().partition(|key| command.keys.contains(&key[..]));
+            after.messages.extend((!own.is_empty()).then_some(own));
+            before.messages.extend((!others.is_empty()).then_some(others));
+        }
+        let mut pushes = Reply::new(reply.protocol);
+        before.render(false, &mut pushes);
+        reply.insert(start, pushes.bytes());
+        after.render(false, reply);
+        start + pushes.len()..end + pushes.len()
+    }
+
+    /// Empties the queue. Returns `None` if it was empty.
+    fn take_waiting(&self) -> Option<Waiting> {
         let mut waiting = lock(&self.waiting);
         if waiting.is_empty() {
-            return;
+            return None;
         }
-        let messages = take(&mut waiting.messages);
-        let all = take(&mut waiting.all);
-        let lost_redirect = take(&mut waiting.lost_redirect);
-        waiting.bytes = 0;
+        let emptied = Waiting { waker: waiting.waker.take(), ..Waiting::default() };
         self.hold(0);
-        drop(waiting);
+        Some(std::mem::replace(&mut *waiting, emptied))
+    }
+}
+
+impl Waiting {
+    fn is_empty(&self) -> bool {
+        self.messages.is_empty() && !self.all && self.lost_redirect.is_none()
+    }
+
+    fn render(self, listens: bool, reply: &mut Reply) {
+        let Waiting { messages, all, lost_redirect, .. } = self;
         // The size limit of the last reply does not apply to push messages.
         reply.begin(usize::MAX);
         let is_resp3 = reply.protocol == Protocol::Resp3;

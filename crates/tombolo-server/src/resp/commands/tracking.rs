@@ -19,8 +19,9 @@ pub(super) fn tracking(session: &mut Session, args: Args<'_>, reply: &mut Reply)
     }
     let mut options = Options::parse(args)?;
     let asks_for_all = options.broadcast && options.prefixes.is_empty();
-    if options.redirect.is_some_and(|id| session.shared.registry.find(id).is_none()) {
-        return Err(Failure::other("ERR The client ID you want redirect to does not exist"));
+    if let Some(id) = options.redirect {
+        let missing = || Failure::other("ERR The client ID you want redirect to does not exist");
+        session.shared.registry.find(id).ok_or_else(missing)?.stale.note_redirect();
     }
     if let Some(old) = &session.tracking {
         // A client may call this several times, each time for more prefixes.

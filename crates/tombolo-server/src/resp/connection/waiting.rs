@@ -220,12 +220,8 @@ impl Connection {
                 pushed = pushed => pushed?,
             }
         };
-        if self.session.tracking.is_some() {
-            // The writes before the element are invalidated before the reply.
-            self.session.shared.notifier.catch_up(&self.session.table);
-            let listens = self.session.listening.is_subscribed();
-            self.session.client.stale.write(listens, &mut self.reply);
-        }
+        // The writes before the element are invalidated before the reply.
+        self.session.write_invalidations(&mut self.reply);
         self.session.meter.restart();
         self.hold()?;
         if self.is_delayed() {

@@ -37,8 +37,8 @@ impl Declared {
 
     /// Tracks the keys that the scripts have read. One that they did not name may have changed
     /// unseen, so it is invalidated at once.
-    pub(crate) fn track(self, session: &Session, notes: &Notes) {
-        let Some(tracking) = &session.tracking else { return };
+    pub(crate) fn track(self, session: &mut Session, notes: &Notes) {
+        let Some(tracking) = &mut session.tracking else { return };
         for key in notes.read.iter().collect::<BTreeSet<_>>() {
             tracking.has_read(key, || self.watches.get(key).is_none_or(KeyWatch::has_changed));
         }

@@ -15,6 +15,9 @@ const PORTION: (usize, usize) = (256, 256 << 10);
 /// so the keys then go in portions. Those of a strict table never do.
 pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
     session.shared.notifier.flushes(table);
+    if let Some(tracking) = &mut session.tracking {
+        tracking.command.flushes = true;
+    }
     match write_to(session, table, &[b"flushdb"], Announces::Nothing, &[]).await {
         Err(WriteError::Refused(Refused::TooLarge | Refused::Memory)) if !table.is_strict() => {}
         flushed => return flushed.map_err(|error| session.shared.failure_of(error))?,

@@ -23,7 +23,8 @@ pub(crate) enum Step {
     Call,
     /// The command has to run on a thread of its own.
     Long,
-    /// The command waits until the messages of earlier scripts are published.
+    /// The command waits until the messages of earlier scripts are published, or until earlier
+    /// subscriptions are confirmed.
     BehindMessages,
     /// The command waits for other clients, which came first.
     Behind,
@@ -64,7 +65,11 @@ pub(crate) fn conclude(
         Err(failure) => replace_if_failed(session, Err(failure), start, reply),
     }
     session.wanted.end(reply, start);
-    session.writes.replied(start..reply.len());
+    let position = match session.tracking {
+        None => start..reply.len(),
+        Some(_) => session.write_invalidations_around(start, reply),
+    };
+    session.writes.replied(position);
     Step::Done
 }
 

@@ -14,12 +14,12 @@ mod notices;
 
 use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use tombolo::raw::{Filter, RawTable, Watch};
+use tombolo::raw::{Filter, RawTable, Watch, aside};
 use tombolo::{Node, Receipt, WatchEvent};
 use tombolo_data::{Announcement, Aspect, Subject};
 use tombolo_platform::task;
@@ -39,8 +39,8 @@ pub(crate) use notices::{Classes, Notices};
 
 /// Maximum number of changes that are reported before yielding to other tasks.
 const TURN: usize = 256;
-/// Number of such turns before a subscription.
-const TURNS_AT_ONCE: usize = 16;
+/// Number of such turns beyond which a connection hands the other tasks of its thread over.
+const SHORT_TURNS: u64 = 16;
 /// Interval of the looks for skipped writes, which need not come with a change.
 const LOOK: Duration = Duration::from_millis(250);
 /// Marker for a table that has no database number.
@@ -65,6 +65,8 @@ pub(crate) struct Followed {
     database: AtomicU8,
     /// True if the table had an outage at the last look.
     is_unserved: AtomicBool,
+    /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
+    reported: AtomicU64,
     pub(crate) readers: Readers,
     /// State of the watch. Lock it before `readers`.
     reading: Mutex<Reading>,
@@ -185,12 +187,13 @@ impl Notifier {
         let followed = tables.entry(table.name().to_owned()).or_insert_with(|| {
             // The watch begins here and not in the task, because the client may read at once.
             let skips = table.skips();
-            let watch = watch(table).with_announcements();
+            let watch = watch(table).with_announcements().without_payloads();
             let task = Waker::noop().clone();
             let followed = Arc::new(Followed {
                 table: table.clone(),
                 database: AtomicU8::new(UNNUMBERED),
                 is_unserved: AtomicBool::new(false),
+                reported: AtomicU64::new(0),
                 readers: Readers::default(),
                 reading: Mutex::new(Reading {
                     watch,
@@ -259,24 +262,30 @@ impl Notifier {
         Ok((table, receipt.map_err(failure::of_write)?))
     }
 
-    /// Sends the notifications and invalidations for the changes that a table has had so far.
+    /// Sends the notifications and invalidations for the changes that a table has had so far. If no
+    /// client has a cache, this covers only the first [`TURN`] changes.
     pub(crate) fn catch_up(&self, table: &RawTable) {
         if self.is_wanted()
             && let Some(followed) = self.find(table.name())
         {
-            // Ignore the result: the table's task detects a dropped table by itself.
-            let _ = followed.tell(self);
-        }
-    }
-
-    /// Does the same for all tables and for some thousand changes of each, if notifications are on.
-    pub(crate) fn catch_up_all(&self) {
-        for followed in self.followed().iter().filter(|_| self.notices.classes().any()) {
-            for _ in 0..TURNS_AT_ONCE {
-                let _ = followed.tell(self);
+            match self.caches.any() {
+                true => followed.catch_up(self),
+                // The table's task reports the rest, and lets the subscribers read in between.
+                false => _ = followed.tell(self),
             }
         }
     }
+
+    /// Sends the notifications and invalidations for all changes of all tables so far.
+    pub(crate) fn catch_up_all(&self) {
+        let is_behind = |it: &&Arc<Followed>| !it.has_reported(it.table.feed_version());
+        let behind: Vec<_> = lock(&self.tables).values().filter(is_behind).cloned().collect();
+        behind.iter().for_each(|followed| followed.catch_up(self));
+    }
+}
+
+fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
+    if is_long { aside(step) } else { step() }
 }
 
 /// Reports the changes of a table until the table is dropped or no client needs them.
@@ -306,10 +315,32 @@ async fn run(
 }
 
 impl Followed {
+    fn has_reported(&self, version: u64) -> bool {
+        self.reported.load(Ordering::Acquire) >= version
+    }
+
+    /// Reports all changes that the table has had so far. The size of the table's feed bounds the
+    /// work, even if writers go on meanwhile.
+    fn catch_up(&self, notifier: &Notifier) {
+        let version = self.table.feed_version();
+        if self.has_reported(version) {
+            return;
+        }
+        // `tell` is ready for a dropped table, which the table's task handles.
+        let is_done_after_turn = || self.tell(notifier).is_ready() || self.has_reported(version);
+        // The first turn waits for the table's lock, which a large transaction may have.
+        if run_step(self.table.is_congested(), is_done_after_turn) {
+            return;
+        }
+        let turns = lock(&self.reading).watch.pending_events() / TURN as u64 + 1;
+        run_step(turns > SHORT_TURNS, || (0..turns).any(|_| is_done_after_turn()));
+    }
+
     /// Reports pending changes to clients, and registers the task's waker for further changes.
     /// Returns `Ready` if the table was dropped.
     fn tell(&self, notifier: &Notifier) -> Poll<()> {
         let Reading { watch, endings, announced, skips, task } = &mut *lock(&self.reading);
+        let version = self.table.feed_version();
         let latest = self.table.skips();
         if std::mem::replace(skips, latest) != latest {
             self.tell_of_gap(notifier);
@@ -323,7 +354,8 @@ impl Followed {
             let Some(event) = event else { return Poll::Ready(()) };
             if event == WatchEvent::Reset {
                 // The content that may follow a reset is no change.
-                *watch = self.table.watch_changes(Filter::All).with_announcements();
+                let from_now = self.table.watch_changes(Filter::All);
+                *watch = from_now.with_announcements().without_payloads();
                 *announced = None;
             }
             match &event {
@@ -358,6 +390,9 @@ impl Followed {
         }
         if !turn.written.is_empty() {
             self.readers.tell(&notifier.caches, &self.table, turn.written);
+        }
+        if read < TURN {
+            self.reported.store(version, Ordering::Release);
         }
         Poll::Pending
     }

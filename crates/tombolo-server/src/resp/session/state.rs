@@ -1,13 +1,14 @@
 //! The session: who the client is, which table it has selected, and what it has begun.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tombolo::raw::{Account, RawTable};
 use tombolo_platform::task;
-use tombolo_redis::protocol::Failure;
-use tombolo_redis::spec::{Done, REMOVES, Spec};
+use tombolo_redis::protocol::{Failure, Protocol, Reply};
+use tombolo_redis::spec::{Done, READ, REMOVES, Spec, WRITE};
 use tombolo_redis::{Announces, Manners, Ticket, Yields};
 
 use super::barrier::Barrier;
@@ -261,6 +262,34 @@ impl Session {
             let _ = self.publish(message.is_shard, &message.channel, &message.payload);
             self.meter.read_clock(&self.shared.statistics);
             self.give_way().await;
+        }
+    }
+
+    /// Writes the invalidations of all finished writes, if the client gets invalidations.
+    pub(crate) fn write_invalidations(&self, reply: &mut Reply) {
+        if self.tracking.is_some() || self.client.stale.is_redirect_target() {
+            self.shared.notifier.catch_up_all();
+            self.client.stale.write(self.listening.is_subscribed(), reply);
+        }
+    }
+
+    /// Ends a command of a tracking client, whose reply begins at `start`. Writes the invalidations
+    /// of all writes that the command may have seen, and returns the new position of the reply.
+    pub(crate) fn write_invalidations_around(
+        &mut self,
+        start: usize,
+        reply: &mut Reply,
+    ) -> Range<usize> {
+        let command = self.tracking.as_mut().map(|it| std::mem::take(&mut it.command));
+        let command = command.unwrap_or_default();
+        if !command.keys.is_empty() || self.command.is_some_and(|spec| spec.has(READ | WRITE)) {
+            self.table.wait_for_current_write();
+        }
+        self.shared.notifier.catch_up_all();
+        match reply.protocol {
+            // Such a client gets its invalidations on another connection.
+            Protocol::Resp2 => start..reply.len(),
+            Protocol::Resp3 => self.client.stale.write_around(&command, start, reply),
         }
     }
 

@@ -6,8 +6,9 @@ use tombolo::Receipt;
 use tombolo::raw::RawTable;
 use tombolo_redis::protocol::{Args, Failure, parse_i64};
 use tombolo_redis::spec;
-use tombolo_redis::spec::{READ, Spec, WRITE};
+use tombolo_redis::spec::{FLUSHES, READ, Spec, WRITE};
 
+use crate::resp::clients::stale::CommandKeys;
 use crate::resp::notify::{Followed, Notifier};
 
 /// Server-side state of a connection that has CLIENT TRACKING on.
@@ -22,6 +23,8 @@ pub(crate) struct Tracking {
     /// The selected table.
     followed: Arc<Followed>,
     writing: Option<Writing>,
+    /// What the current command has used. Every read that is tracked must be recorded here.
+    pub(crate) command: CommandKeys,
 }
 
 /// The keys that the current command of a NOLOOP client may write. Their invalidations are held
@@ -50,6 +53,8 @@ impl Tracking {
         // Count the client first. Otherwise the table's task could see no interested client and
         // stop.
         notifier.caches.enter();
+        // The current command may be a transaction that has read keys already.
+        let command = old.as_mut().map(|it| std::mem::take(&mut it.command)).unwrap_or_default();
         // Drop the old state first, because dropping it removes the client's prefixes.
         *old = None;
         if options.broadcast {
@@ -63,6 +68,7 @@ impl Tracking {
             caching: None,
             current: None,
             writing: None,
+            command,
         }));
     }
 
@@ -95,16 +101,28 @@ impl Tracking {
     }
 
     /// Notes keys that are about to be read, unless the client does not cache them.
-    pub(crate) fn reads<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+    fn reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
         if self.caches() {
             let Followed { table, readers, .. } = &*self.followed;
+            self.command.is_cached = true;
             keys.for_each(|key| readers.note(&self.notifier.caches, self.client, table, key));
+        }
+    }
+
+    /// Notes the keys of a command on data that is about to run, alone or in a transaction.
+    pub(crate) fn uses(&mut self, spec: &Spec, args: Args<'_>) {
+        self.command.keys.extend(spec.keys_of(args).map(Box::from));
+        self.command.flushes |= spec.has(FLUSHES);
+        // Only the end of a script shows which keys it has read.
+        if spec.has(READ) && !matches!(spec.run, spec::Run::Script(_)) {
+            self.reads(spec.keys_of(args));
         }
     }
 
     /// Notes a key that was read before this call. The client gets an invalidation if
     /// `has_changed`, which is asked once the key is tracked, so that no change is missed.
-    pub(crate) fn has_read(&self, key: &[u8], has_changed: impl FnOnce() -> bool) {
+    pub(crate) fn has_read(&mut self, key: &[u8], has_changed: impl FnOnce() -> bool) {
+        self.command.keys.insert(key.into());
         self.reads([key].into_iter());
         if self.caches() && has_changed() {
             self.followed.readers.tell_missed(&self.notifier.caches, self.client, key);
@@ -114,9 +132,7 @@ impl Tracking {
     /// Notes the keys of a command on data that is about to run. [`Tracking::ends`] must follow.
     pub(crate) fn begins(&mut self, spec: &Spec, args: Args<'_>) {
         let is_script = matches!(spec.run, spec::Run::Script(_));
-        if spec.has(READ) && !is_script {
-            self.reads(spec.keys_of(args));
-        }
+        self.uses(spec, args);
         if !self.options.skips_own || !spec.has(WRITE) || self.writing.is_some() {
             return;
         }

@@ -103,6 +103,19 @@ impl Server {
         task::block_on(self.runtime.spawn(async move { std::thread::sleep(time) })).unwrap();
     }
 
+    /// Blocks the thread of the ports until the result is dropped. A node that was built
+    /// `on_current_runtime` stops with that thread, and tells its peers that it is busy.
+    pub fn block(&self) -> std::sync::mpsc::Sender<()> {
+        let (release, released) = std::sync::mpsc::channel();
+        let (blocks, blocked) = oneshot::channel();
+        self.runtime.spawn(async move {
+            blocks.send(()).unwrap();
+            let _ = released.recv();
+        });
+        task::block_on(blocked).unwrap();
+        release
+    }
+
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }

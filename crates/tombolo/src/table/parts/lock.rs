@@ -4,6 +4,7 @@
 use crate::patience::{Congestion, PatientMutex};
 use parking_lot::MutexGuard;
 use std::ops::{Deref, DerefMut};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -13,11 +14,13 @@ pub(crate) struct BellLock<T> {
     inner: PatientMutex<T>,
     has_news: fn(&mut T) -> bool,
     bell: Notify,
+    /// Number of the steps that have left changes. Only the holder of the lock writes it.
+    rings: AtomicU64,
 }
 
 impl<T> BellLock<T> {
     pub(crate) fn new(inner: T, has_news: fn(&mut T) -> bool) -> BellLock<T> {
-        BellLock { inner: PatientMutex::new(inner), has_news, bell: Notify::new() }
+        BellLock { inner: PatientMutex::new(inner), has_news, bell: Notify::new(), rings: 0.into() }
     }
 
     pub(crate) fn lock(&self) -> BellGuard<'_, T> {
@@ -35,7 +38,22 @@ impl<T> BellLock<T> {
     }
 
     fn guard<'a>(&'a self, guard: MutexGuard<'a, T>) -> BellGuard<'a, T> {
-        BellGuard { guard, ring: Ring { bell: &self.bell, due: false }, has_news: self.has_news }
+        BellGuard {
+            guard,
+            ring: Ring { bell: &self.bell, due: false },
+            has_news: self.has_news,
+            rings: &self.rings,
+        }
+    }
+
+    /// Returns the number of the finished steps that have left changes.
+    pub(crate) fn rings(&self) -> u64 {
+        self.rings.load(Ordering::Acquire)
+    }
+
+    /// See [`PatientMutex::wait_for_short_holder`].
+    pub(crate) fn wait_for_short_holder(&self) {
+        self.inner.wait_for_short_holder();
     }
 
     /// Waits for the next notification. One that came while no task waited counts.
@@ -49,6 +67,7 @@ impl<T> BellLock<T> {
 pub(crate) struct BellGuard<'a, T> {
     guard: MutexGuard<'a, T>,
     ring: Ring<'a>,
+    rings: &'a AtomicU64,
     has_news: fn(&mut T) -> bool,
 }
 
@@ -61,6 +80,9 @@ impl<T> Drop for BellGuard<'_, T> {
     fn drop(&mut self) {
         // Check for changes while the lock is still held, because the check mutates the contents.
         self.ring.due = (self.has_news)(&mut self.guard);
+        if self.ring.due {
+            self.rings.store(self.rings.load(Ordering::Relaxed) + 1, Ordering::Release);
+        }
     }
 }
 
