@@ -245,6 +245,10 @@ impl Peer {
         }
     }
 
+    fn is_skipped_by_writers(&self) -> bool {
+        self.state == PeerState::Unresponsive || self.history.is_skipped_by_writers()
+    }
+
     /// Enters the state `Suspect`.
     ///
     /// If the link to the peer has just timed out, the peer has already been silent for the silence
@@ -473,10 +477,14 @@ impl Liveness {
         now: Millis,
         has_caught_up: impl Fn(Incarnation) -> bool,
     ) -> bool {
-        // If every linked peer is flapping, the penalty is waived: a write that waits for no peer
-        // is lost if this process is killed.
-        let is_waived =
-            self.peers.values().all(|peer| !peer.state.is_linked() || peer.history.is_flapping());
+        // The penalty is waived while this node and its stable peers are no majority. A write that
+        // waits for no peer is lost if this process is killed. And majorities count only awaited
+        // peers, so a cluster whose links all broke would have no master until the penalties end.
+        let is_stable = |peer: &&Peer| peer.state.is_linked() && !peer.history.is_flapping();
+        let stable = self.peers.values().filter(is_stable).count();
+        let is_counted = |peer: &&Peer| peer.state.is_linked() || !self.has_surely_ended(&peer.id);
+        let counted = self.peers.values().filter(is_counted).count();
+        let is_waived = 2 * (stable + 1) <= counted + 1;
         let mut has_ended_any = false;
         for (process, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state.is_linked()) {
             let is_due = peer.history.penalty_end().is_some_and(|end| is_waived || end <= now);
@@ -513,6 +521,13 @@ impl Liveness {
     /// Returns the processes that this node has a link to.
     pub fn linked(&self) -> impl Iterator<Item = &NodeId> {
         self.peers.values().filter(|peer| peer.state.is_linked()).map(|peer| &peer.id)
+    }
+
+    /// Returns the linked processes that writers wait for: those that are neither unresponsive nor
+    /// skipped for flapping.
+    pub fn awaited(&self) -> impl Iterator<Item = &NodeId> {
+        let linked = self.peers.values().filter(|peer| peer.state.is_linked());
+        linked.filter(|peer| !peer.is_skipped_by_writers()).map(|peer| &peer.id)
     }
 
     /// Returns true if `process` is linked, but a probe is overdue.
@@ -601,10 +616,8 @@ impl Liveness {
     }
 
     /// Returns the peers that writers do not wait for (rule 13).
-    pub(crate) fn skipped_by_writers(&self) -> BTreeSet<Incarnation> {
-        let skipped = self.peers.iter().filter(|(_, peer)| {
-            peer.state == PeerState::Unresponsive || peer.history.is_skipped_by_writers()
-        });
+    pub fn skipped_by_writers(&self) -> BTreeSet<Incarnation> {
+        let skipped = self.peers.iter().filter(|(_, peer)| peer.is_skipped_by_writers());
         skipped.map(|(process, _)| *process).collect()
     }
 

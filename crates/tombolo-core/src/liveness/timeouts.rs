@@ -66,7 +66,7 @@ impl LivenessTimeouts {
 
     /// Returns the time after which an unanswered probe makes a peer `Unresponsive` (630 ms). It
     /// exceeds [`Self::longest_pause`], so a suspended peer knows when it may have been skipped.
-    pub(super) fn probe_timeout(&self) -> Duration {
+    pub fn probe_timeout(&self) -> Duration {
         self.longest_pause() * 21 / 20
     }
 

@@ -93,6 +93,13 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let mut subscriber = Client::connect(cluster, cluster.any_member()).await?;
     let mut publisher = subscriber.to_any_node().await?;
     subscriber.ask(&format!("SUBSCRIBE {channel}")).await?;
+    // The confirmation does not wait for other sites, so a publisher there waits by itself.
+    while publisher.node.site() != subscriber.node.site()
+        && cluster.whole_since() == since
+        && number(&publisher.ask(&format!("PUBSUB NUMSUB {channel}")).await?.elements()[1]) == 0
+    {
+        sleep(Duration::from_millis(20)).await;
+    }
     if cluster.whole_since() != since {
         return Ok(());
     }

@@ -2,6 +2,7 @@
 
 use crate::support::{Server, cut, has_only_strings, heal, pair, server, until, whole};
 use serde_json::json;
+use tombolo::Node;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
@@ -32,6 +33,80 @@ fn a_message_reaches_the_subscribers_on_every_node() {
     client.ask("pubsub channels w*", "*0|");
     drop(subscribers);
     until("the end of the subscribers is known", || client.call("publish news x") == 0);
+}
+
+/// Two nodes, of which the second can be [blocked](Server::block). Subscriptions wait for it then.
+fn pair_with_blockable_node() -> [Server; 2] {
+    let one = Server::start(Settings::default());
+    let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
+    let servers = [one, Server::built(two, Settings::default(), false)];
+    whole(&servers);
+    servers
+}
+
+#[test]
+fn messages_of_old_subscriptions_flow_while_new_ones_wait_for_their_confirmation() {
+    let servers = pair_with_blockable_node();
+    let mut publisher = servers[0].connect();
+    let mut subscribers = ["hello 2", "hello 3"].map(|hello| {
+        let mut subscriber = servers[0].connect();
+        subscriber.call(hello);
+        subscriber.call("subscribe old");
+        subscriber.call("subscribe ended");
+        subscriber
+    });
+    let blocked = servers[1].block();
+    let pipeline =
+        "subscribe new\r\nunsubscribe ended\r\npsubscribe o*\r\nssubscribe s\r\nping\r\n";
+    subscribers.iter_mut().for_each(|subscriber| subscriber.send(pipeline));
+    until("they have subscribed", || publisher.call("pubsub shardnumsub s")[1] == 2);
+    for line in ["publish new 1", "spublish s 2", "publish old 3"] {
+        publisher.call(line);
+    }
+    for subscriber in &mut subscribers {
+        assert_eq!(subscriber.reply(), json!(["message", "old", "3"]));
+    }
+    drop(blocked);
+    let rest = [
+        json!(["subscribe", "new", 3]),
+        json!(["unsubscribe", "ended", 2]),
+        json!(["psubscribe", "o*", 3]),
+        json!(["ssubscribe", "s", 1]),
+        json!(["message", "new", "1"]),
+        json!(["smessage", "s", "2"]),
+        json!(["pmessage", "o*", "old", "3"]),
+    ];
+    for (subscriber, pong) in subscribers.iter_mut().zip([json!(["pong", ""]), json!("PONG")]) {
+        rest.iter().for_each(|expected| assert_eq!(&subscriber.reply(), expected));
+        assert_eq!(subscriber.reply(), pong);
+    }
+    servers[1].connect().ask("publish new 4", ":2|");
+}
+
+#[test]
+fn messages_and_invalidations_overtake_a_waiting_confirmation_but_split_no_reply() {
+    let servers = pair_with_blockable_node();
+    let mut other = servers[0].connect();
+    let mut target = servers[0].connect();
+    let id = target.call("client id");
+    target.call("subscribe __redis__:invalidate");
+    other.ask(&format!("client tracking on redirect {id}"), "+OK|");
+    other.ask("get k", "$-1|");
+    let mut in_transaction = servers[0].connect();
+    for line in ["hello 3", "subscribe old", "multi", "echo a", "subscribe new"] {
+        in_transaction.call(line);
+    }
+    let blocked = servers[1].block();
+    target.send("subscribe new\r\n");
+    in_transaction.send("exec\r\n");
+    until("they have subscribed", || other.call("pubsub numsub new")[1] == 2);
+    other.ask("publish old 1", ":1|");
+    assert_eq!(in_transaction.reply(), json!(["message", "old", "1"]));
+    other.send("set k 1\r\n");
+    assert_eq!(target.reply(), json!(["message", "__redis__:invalidate", ["k"]]));
+    drop(blocked);
+    assert_eq!(target.reply(), json!(["subscribe", "new", 2]));
+    assert_eq!(in_transaction.reply(), json!(["a", ["subscribe", "new", 2]]));
 }
 
 #[apply(simulated)]
@@ -267,7 +342,7 @@ fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
     let published = ["subscribe news", "psubscribe n*", "ssubscribe s"].map(subscriber);
     let mut other = subscriber("psubscribe w*");
     cut(&servers);
-    until("they are apart", || servers[0].node.topics().is_empty());
+    until("they are apart", || servers[0].node.subscribers("news") == 0);
     client.ask("publish news x", ":0|");
     client.ask("spublish s x", ":0|");
     // The sync brings no trace of this key.

@@ -31,9 +31,6 @@ use tombolo_platform::task::Runtime;
 use tombolo_platform::{disk, timer};
 use tombolo_wire::hello::{MAX_ACCEPTED, MAX_NAME, Secret};
 
-/// Time that a start waits at most for the subscriptions of the other nodes.
-const SUBSCRIPTIONS: Duration = Duration::from_millis(500);
-
 /// Time that a start which has failed waits at most until its port is free.
 const PORT_FREED: Duration = Duration::from_secs(2);
 
@@ -67,7 +64,7 @@ impl NodeBuilder {
                 timer::sleep(Duration::from_millis(5)).await;
             }
             // The first messages of the program must find their subscribers.
-            let _ = timer::timeout(SUBSCRIPTIONS, node.engine().links().topics().settled()).await;
+            node.engine().links().topics().learn_subscriptions().await;
         };
         tokio::select! {
             () = started => {}
@@ -245,6 +242,7 @@ impl NodeBuilder {
             speaks: self.protocols.clone(),
             profile: Profile {
                 zone: self.zone.take(),
+                failover_scope: self.failover_scope,
                 strict_numbers: std::mem::take(&mut self.strict_numbers),
                 can_keep_log: cfg!(feature = "strict") && self.data_dir.is_some(),
                 functions: self.functions.names().iter().map(|it| Profile::number_of(it)).collect(),

@@ -113,7 +113,7 @@ impl Engine {
                 Effect::CloseLink { peer, failure } => {
                     self.mesh().link(peer).inspect(|link| link.fail(failure));
                 }
-                Effect::PathsChanged => self.links.topics().set_paths(node.liveness().paths()),
+                Effect::PathsChanged => self.route_topics(node),
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
@@ -150,6 +150,18 @@ impl Engine {
         }
         self.links.flush(unflushed);
         self.driver.wake_tasks(node);
+    }
+
+    /// Gives pub/sub the failure detector's paths, and the peers that subscriptions skip.
+    fn route_topics(&self, node: &Node<Host>) {
+        let sites = self.membership.sites();
+        let own = sites.get(&self.me().name).map_or("", String::as_str);
+        // The site of a member that this node has never been linked with is unknown.
+        let is_remote = |name: &str| sites.get(name).map_or(!own.is_empty(), |site| site != own);
+        let members = node.members().others().map(|known| &known.member.id);
+        let remote = members.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
+        self.links.topics().set_paths(node.liveness().paths(), &remote);
+        self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
     }
 
     /// Tells the peers that this node is leaving.

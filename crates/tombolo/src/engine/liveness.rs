@@ -77,7 +77,8 @@ impl LinkMonitor {
             table.acks().acked() < table.acks().written() && engine.table(*id).is_some()
         });
         self.read_until = steady();
-        let is_urgent = self.has_waiting_writers() || is_opening;
+        let is_urgent =
+            self.has_waiting_writers() || is_opening || engine.links.topics().has_waiters();
         for link in engine.mesh().links().iter() {
             // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
             if is_urgent || link.activity.heartbeat_age(self.read_until) >= millis(TICK) {
@@ -122,12 +123,14 @@ impl Engine {
         }
         let event = samples.iter().map(|(link, sample)| (link.incarnation, *sample)).collect();
         self.handle_in(&mut node, Event::LinksSampled(event));
+        self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
         for ((link, _), was_unresponsive) in samples.iter().zip(was_unresponsive) {
             let is_unresponsive = node.liveness().is_unresponsive(link.incarnation);
             *link.may_be_unresponsive.lock() = is_unresponsive;
             let peer = &link.peer.name;
             if is_unresponsive && !was_unresponsive {
                 tracing::warn!(peer, "the peer is silent; writers do not wait for it");
+                self.membership.peer_lost().notify_waiters();
             } else if was_unresponsive && !is_unresponsive {
                 tracing::info!(peer, "the peer is heard again; writers wait for it");
             }
@@ -141,6 +144,8 @@ pub(super) async fn catch_up_after_pauses(engine: Arc<Engine>) {
     loop {
         let woken = pauses.woken().await;
         let missing = catch_up(&engine, woken).await;
+        // The peers wait for this node again, so no later subscription is confirmed without it.
+        engine.links.topics().learn_subscriptions().await;
         pauses.note_caught_up(woken, steady());
         if !pauses.is_behind(steady()) {
             let millis = steady().since(woken);

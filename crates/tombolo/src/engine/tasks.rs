@@ -10,7 +10,6 @@ use crate::engine::{Engine, Orders};
 use crate::mesh::pulse::Pulse;
 use crate::patience::give_way;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::AcqRel;
 use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{Answer, Event, TICK};
@@ -112,12 +111,13 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
 
 /// Waits until there is something to do in a tick.
 async fn busy(engine: &Engine, monitor: &LinkMonitor) {
-    if monitor.has_waiting_writers() {
+    if monitor.has_waiting_writers() || engine.links.topics().has_waiters() {
         return;
     }
     tokio::select! {
         () = engine.tables.stirred() => {}
         () = engine.tables.awaited() => {}
+        () = engine.links.topics().wait_began() => {}
         () = engine.driver.needs_tick() => {}
     }
 }
@@ -155,11 +155,12 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     }
     let asking = engine.driver.lock().asking_peers();
     for link in engine.mesh().links().iter() {
-        // The queue had overflowed, and its rest has been written. Now each table tells the peer
-        // with which op it continues (rule 13).
-        if link.resumes.swap(false, AcqRel) {
-            engine.tables.all().iter().for_each(|table| table.resume(link));
-            engine.handle(Event::Resumed { peer: link.incarnation });
+        // Each table whose ops were dropped tells the peer with which op it continues.
+        if link.data.has_resumed() {
+            link.data.announce_gaps(|table| {
+                engine.table(table).inspect(|table| table.resume(link));
+                engine.handle(Event::Resumed { peer: link.incarnation, table });
+            });
             engine.mesh().flush_data(link);
         }
         if !asking.contains(&link.incarnation) || !engine.links.make_room_for_piece(link) {
@@ -171,7 +172,7 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
         if !engine.mesh().has(link) {
             continue;
         }
-        match node.answer_some(link.incarnation) {
+        match node.answer_some_of(link.incarnation, |table| link.data.has_room_for_piece(table)) {
             Answer::Idle => continue,
             Answer::Walked => busy = true,
             Answer::Send(message) => {

@@ -13,7 +13,8 @@ debug_as!(LocalTopics, it, subscribers: it.0.subscribers.lock().len());
 impl LocalTopics {
     /// Makes topics that share the memory of `cluster`, and that no link is ever told of.
     pub(crate) fn beside(cluster: &Topics) -> LocalTopics {
-        LocalTopics(Arc::new(Topics::new(cluster.me, &cluster.mesh, &cluster.memory)))
+        let topics = Topics::new(cluster.me, &cluster.mesh, &cluster.memory, cluster.probe_timeout);
+        LocalTopics(Arc::new(topics))
     }
 
     /// Returns a subscriber without topics, as [`Node::subscriber`](crate::Node::subscriber) does.

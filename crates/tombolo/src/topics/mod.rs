@@ -9,6 +9,7 @@
 //! Each node tells its peers how many subscribers it has for each topic. So a message goes only to
 //! nodes with subscribers, and the publisher learns how many there are.
 
+mod contact;
 mod envelope;
 mod inbox;
 mod index;
@@ -35,6 +36,7 @@ use peer::{Peer, Position, frame};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tombolo_wire::{MAX_RECORD, Subscribers};
 
@@ -79,6 +81,12 @@ pub(crate) struct Topics {
     peers: RwLock<Vec<Arc<Peer>>>,
     /// Wakes [`Topics::run`].
     roused: Arc<Notify>,
+    /// Time after which a peer that has not answered a probe counts as unresponsive.
+    probe_timeout: Duration,
+    /// Each caller that waits for the answers of peers holds a clone.
+    waiters: Arc<()>,
+    /// Notified when such a wait begins.
+    wait_began: Notify,
     /// The inboxes of all subscribers, also of those without a topic.
     subscribers: Mutex<Inboxes>,
     /// Number of the latest subscriber.
@@ -86,7 +94,12 @@ pub(crate) struct Topics {
 }
 
 impl Topics {
-    pub(crate) fn new(me: u64, mesh: &Arc<Mesh>, memory: &Arc<Memory>) -> Topics {
+    pub(crate) fn new(
+        me: u64,
+        mesh: &Arc<Mesh>,
+        memory: &Arc<Memory>,
+        probe_timeout: Duration,
+    ) -> Topics {
         Topics {
             me,
             mesh: Arc::clone(mesh),
@@ -97,6 +110,9 @@ impl Topics {
             forgotten: Mutex::default(),
             peers: RwLock::default(),
             roused: Arc::default(),
+            probe_timeout,
+            waiters: Arc::default(),
+            wait_began: Notify::new(),
             subscribers: Mutex::default(),
             latest: 0.into(),
         }

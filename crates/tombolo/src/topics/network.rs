@@ -1,5 +1,6 @@
 //! The topics of this node among those of the others: links, arriving frames, and upkeep.
 
+use super::contact::PeerScope;
 use super::envelope::{Head, Kind, PREFIX, Step};
 use super::index::{Index, read};
 use super::outbox::Route;
@@ -18,15 +19,25 @@ use tombolo_wire::{Frame, LENGTH_BYTES};
 /// Interval of the upkeep while there is any.
 const ROUND: Duration = Duration::from_millis(50);
 
+/// Longest wait of a node for the subscriptions of its peers, after its start or a pause.
+const LEARN_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Largest number of processes that a node keeps streams for.
 const MAX_PEERS: usize = 4_096;
 
 impl Topics {
     /// Routes messages along the [`paths`](tombolo_core::Liveness::paths) of the failure detector.
-    pub(crate) fn set_paths(&self, paths: impl Iterator<Item = Vec<Incarnation>>) {
+    /// `remote` are the processes in other sites.
+    pub(crate) fn set_paths(
+        &self,
+        paths: impl Iterator<Item = Vec<Incarnation>>,
+        remote: &BTreeSet<Incarnation>,
+    ) {
         let route = |path: Vec<Incarnation>| {
             let link = self.mesh.link(*path.get(1)?)?;
-            Some((path.last()?.0, Route { link, path: path.iter().map(|hop| hop.0).collect() }))
+            let process = *path.last()?;
+            let hops = path.iter().map(|hop| hop.0).collect();
+            Some((process.0, Route { link, path: hops, is_remote: remote.contains(&process) }))
         };
         // A link may have ended before the failure detector knows. New paths follow in a moment.
         // The old routes stay until then, because a message without a route cuts off subscribers.
@@ -36,6 +47,12 @@ impl Topics {
                 *routes = found;
             }
         });
+    }
+
+    /// Makes subscriptions wait for none of the peers that writers skip.
+    pub(crate) fn set_skipped(&self, skipped: &BTreeSet<Incarnation>) {
+        let peers = self.peers.read().clone();
+        peers.iter().for_each(|it| it.set_skipped(skipped.contains(&Incarnation(it.process))));
     }
 
     /// Applies `change` to the routes, and gives each process its route.
@@ -135,21 +152,45 @@ impl Topics {
         Some(())
     }
 
-    /// Waits until this node and all processes in reach know each other's subscriptions.
-    pub(crate) async fn settled(&self) {
+    /// Waits until this node and the [awaited](super::contact) peers in `scope` know each other's
+    /// subscriptions.
+    pub(super) async fn settled(&self, scope: PeerScope) {
+        let _waiter = Arc::clone(&self.waiters);
+        // The other peers get the subscriptions at once too, ahead of the caller's next writes.
+        self.peers_that(Peer::is_in_reach)
+            .iter()
+            .filter(|peer| !peer.is_awaited(scope))
+            .for_each(|peer| peer.flush());
         let mut asked = BTreeSet::new();
         loop {
             // Further processes may have come into reach during the previous round.
             let mut peers = self.peers.read().clone();
-            peers.retain(|peer| peer.is_in_reach() && asked.insert(peer.process));
+            peers.retain(|peer| peer.is_awaited(scope) && asked.insert(peer.process));
             if peers.is_empty() {
                 return;
             }
+            self.wait_began.notify_one();
             let pings: Vec<u64> = peers.iter().map(|peer| peer.ask()).collect();
             for (peer, number) in peers.iter().zip(pings) {
-                peer.answered(number).await;
+                peer.answered(number, scope, self.probe_timeout).await;
             }
         }
+    }
+
+    /// Waits for the subscriptions that the peers have confirmed without this node, because this
+    /// node was not running. The next messages that are published here then find them.
+    pub(crate) async fn learn_subscriptions(&self) {
+        let _ = timer::timeout(LEARN_TIMEOUT, self.settled(PeerScope::AllSites)).await;
+    }
+
+    /// Returns true while a caller waits for peers. The failure detector must then probe them.
+    pub(crate) fn has_waiters(&self) -> bool {
+        Arc::strong_count(&self.waiters) > 1
+    }
+
+    /// Resolves when a caller has begun to wait for peers since the previous call.
+    pub(crate) async fn wait_began(&self) {
+        self.wait_began.notified().await;
     }
 
     /// Returns true while subscribers in reach lack messages of this node.

@@ -24,6 +24,8 @@ pub(super) struct Route {
     pub(super) link: Arc<Link>,
     /// All processes on the way, with both ends.
     pub(super) path: Vec<u64>,
+    /// True if the process is in another site.
+    pub(super) is_remote: bool,
 }
 
 impl PartialEq for Route {
@@ -142,7 +144,7 @@ impl Outbox {
 
     /// Sends a step, if the process is in reach. It may be lost on its way.
     pub(super) fn send(&self, step: Step, bytes: &[u8]) {
-        if let Some(Route { link, path }) = &self.route {
+        if let Some(Route { link, path, .. }) = &self.route {
             link.publish(Head { path: path[..].into(), step }.packet(bytes));
         }
     }

@@ -1,5 +1,6 @@
 //! Another process: its subscriptions, and the streams to it and from it.
 
+use super::contact::{Contact, PeerScope};
 use super::envelope::{Kind, Step};
 use super::index::{Index, WEIGHT_LIMIT, read, write};
 use super::outbox::{Outbox, Route, Subscription, WINDOW, size};
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
+use tombolo_platform::timer;
 use tombolo_wire::Subscribers;
 
 /// Time after which a process that is out of reach is forgotten.
@@ -37,15 +39,6 @@ struct Incoming {
     unacknowledged: usize,
 }
 
-struct Contact {
-    /// The time since which the process has been out of reach.
-    lost: Option<Instant>,
-    /// Number of the latest ping that it has answered.
-    answered: u64,
-    /// Number of the ping at its last return. Its subscriptions may be old until the answer.
-    returned: u64,
-}
-
 /// A process that is in reach, or was so lately.
 pub(super) struct Peer {
     pub(super) process: u64,
@@ -69,14 +62,13 @@ impl Peer {
         memory: &Arc<Memory>,
         roused: &Arc<Notify>,
     ) -> Peer {
-        let contact = Contact { lost: Some(Instant::now()), answered: 0, returned: 0 };
         Peer {
             process,
             incoming: Mutex::new(Some(Incoming { received: at.received, unacknowledged: 0 })),
             index: RwLock::default(),
             account: Account::of_peers(memory),
             outbox: Mutex::new(Outbox::beginning_at(at.sent)),
-            contact: watch::Sender::new(contact),
+            contact: watch::Sender::new(Contact::new()),
             roused: Arc::clone(roused),
         }
     }
@@ -89,7 +81,7 @@ impl Peer {
     pub(super) fn is_linked(&self) -> bool {
         let is_direct = self.outbox.lock().route().is_some_and(|route| route.path.len() == 2);
         let contact = self.contact.borrow();
-        is_direct && contact.answered >= contact.returned
+        is_direct && contact.has_answered(contact.returned)
     }
 
     pub(super) fn set_route(&self, route: Option<Route>) {
@@ -98,11 +90,37 @@ impl Peer {
             (false, Some(_)) => {
                 let has_subscriptions = read(&self.index).weight > 0;
                 let returned = if has_subscriptions { self.ask() } else { 0 };
-                self.contact.send_modify(|it| *it = Contact { lost: None, returned, ..*it });
+                self.contact.send_modify(|it| {
+                    it.lost = None;
+                    it.returned = returned;
+                });
             }
             _ => {}
         }
+        if let Some(route) = &route {
+            self.contact.send_modify(|it| {
+                it.is_remote = route.is_remote;
+                it.is_indirect = route.path.len() > 2;
+            });
+        }
         self.outbox.lock().set_route(route);
+    }
+
+    /// Records whether writers skip the peer.
+    pub(super) fn set_skipped(&self, is_skipped: bool) {
+        let has_changed = self
+            .contact
+            .send_if_modified(|it| std::mem::replace(&mut it.is_skipped, is_skipped) != is_skipped);
+        // When the link of a suspended peer times out, the peer is indirect for a moment. This ping
+        // is overdue by then, so that subscriptions do not wait for the peer a second time.
+        if has_changed && is_skipped {
+            self.ask();
+        }
+    }
+
+    /// Returns true if a wait for the peers in `scope` includes this peer.
+    pub(super) fn is_awaited(&self, scope: PeerScope) -> bool {
+        self.contact.borrow().is_awaited(scope)
     }
 
     /// Ends the streams if the process has been out of reach for long, or if too many changes of
@@ -191,7 +209,7 @@ impl Peer {
         self.flush();
     }
 
-    fn flush(&self) {
+    pub(super) fn flush(&self) {
         let link = self.outbox.lock().route().map(|route| Arc::clone(&route.link));
         link.iter().for_each(|link| link.flush_topics());
     }
@@ -244,6 +262,7 @@ impl Peer {
         let number = outbox.next() + 1;
         outbox.push(Kind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
         drop(outbox);
+        self.contact.send_modify(|contact| contact.on_ping_sent(number));
         self.flush();
         number
     }
@@ -254,13 +273,26 @@ impl Peer {
     }
 
     pub(super) fn on_pong(&self, number: u64) {
-        self.contact.send_modify(|contact| contact.answered = contact.answered.max(number));
+        self.contact.send_modify(|contact| contact.on_pong(number));
     }
 
-    /// Waits until the peer has answered the ping with this number, or is out of reach.
-    pub(super) async fn answered(&self, number: u64) {
-        let mut contact = self.contact.subscribe();
-        // The sender lives as long as `self`.
-        let _ = contact.wait_for(|it| it.answered >= number || it.lost.is_some()).await;
+    /// Waits until the peer has answered the ping with this number, or is no longer awaited.
+    pub(super) async fn answered(&self, number: u64, scope: PeerScope, probe_timeout: Duration) {
+        let mut changes = self.contact.subscribe();
+        loop {
+            let deadline = {
+                let contact = changes.borrow_and_update();
+                if contact.has_answered(number) || !contact.is_awaited(scope) {
+                    return;
+                }
+                contact.deadline(probe_timeout)
+            };
+            // `changed` cannot fail, because the sender lives as long as `self`.
+            match deadline {
+                None => _ = changes.changed().await,
+                Some(at) if at <= Instant::now() => return,
+                Some(at) => _ = timer::timeout_at(at, changes.changed()).await,
+            }
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The subscriber handle that programs use.
 
+use super::contact::PeerScope;
 use super::{Inbox, Published, SubscribeError, Topics};
 use crate::model::debug_as;
 use futures_core::Stream;
@@ -110,16 +111,26 @@ impl Subscriber {
         &self.names[1]
     }
 
-    /// Waits until all nodes in reach know this subscriber's topics. Messages that those nodes
-    /// publish afterwards are delivered. A node that stands still is waited for until its links are
-    /// given up. If one stays in reach and does not answer for 15 s, the subscriber is cut off.
+    /// Waits until the healthy nodes of this node's site know this subscriber's topics. Messages
+    /// that those nodes publish afterwards are delivered.
+    ///
+    /// Like a write, the call stops waiting for an unresponsive node within a second. It never
+    /// waits for another site. Those nodes learn of the topics later, but before they get any
+    /// message that this node publishes afterwards. If a node of this site answers probes but does
+    /// not confirm the topics for 15 s, the subscriber is cut off.
+    ///
+    /// The future does not borrow the subscriber, so the program can read messages meanwhile.
     ///
     /// # Cancel safety
     ///
     /// A dropped call changes nothing.
-    pub async fn settled(&self) {
-        if timer::timeout(SETTLING, self.topics.settled()).await.is_err() {
-            self.inbox.interrupt();
+    pub fn settled(&self) -> impl Future<Output = ()> + Send + use<> {
+        let topics = Arc::clone(&self.topics);
+        let inbox = Arc::clone(&self.inbox);
+        async move {
+            if timer::timeout(SETTLING, topics.settled(PeerScope::OwnSite)).await.is_err() {
+                inbox.interrupt();
+            }
         }
     }
 

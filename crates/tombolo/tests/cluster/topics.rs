@@ -1,6 +1,7 @@
 //! Publishing and subscribing across nodes.
 
 use crate::common::{PATIENCE, builder, cluster, cut_apart, heal_all, start, until, whole};
+use crate::inherited::freezing::{freezable, on_own_runtime};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -173,6 +174,87 @@ async fn messages_pass_through_other_nodes_once_and_in_order_while_links_come_an
     for number in 0..sent {
         assert_eq!(next(&mut subscriber).await.1, number.to_string());
     }
+}
+
+#[apply(simulated)]
+async fn every_subscriber_gets_every_message_when_only_a_line_of_links_is_left() {
+    let (nodes, _) = cluster(5).await;
+    let mut subscribers = Vec::new();
+    for node in &nodes {
+        subscribers.push(node.subscribe("news").await.unwrap());
+    }
+    // All cuts come at once, so each node routes by outdated lists of links for several hops.
+    for near in 0..3 {
+        cut_apart(&nodes[near..=near], &nodes[near + 2..]);
+    }
+    for round in 0..30 {
+        for node in &nodes {
+            assert_eq!(node.publish("news", format!("{} {round}", node.name())), Ok(5));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for subscriber in &mut subscribers {
+        let mut due = BTreeMap::<String, usize>::new();
+        for _ in 0..5 * 30 {
+            let (_, message) = next(subscriber).await;
+            let (publisher, round) = message.split_once(' ').unwrap();
+            let due = due.entry(publisher.to_owned()).or_default();
+            assert_eq!(round, due.to_string(), "of {publisher}");
+            *due += 1;
+        }
+    }
+    let mut late = nodes[0].subscribe("late").await.unwrap();
+    assert_eq!(nodes[4].publish("late", "four hops"), Ok(1));
+    assert_eq!(next(&mut late).await.1, "four hops");
+}
+
+#[tokio::test]
+async fn a_subscription_is_confirmed_while_a_linked_node_is_suspended() {
+    let keeps_links = builder("n1").silence_timeout(Duration::from_secs(600));
+    let one = keeps_links.start().await.unwrap();
+    let two = start("n2", &[&one]).await;
+    let (three, freezer) = freezable("n3", &[&one]).await;
+    let nodes = [one, two, three];
+    whole(&nodes).await;
+    let frozen = freezer.freeze().await;
+    let mut subscriber = nodes[0].subscribe("news").await.unwrap();
+    assert_eq!(nodes[1].publish("news", "healthy"), Ok(1));
+    assert_eq!(next(&mut subscriber).await.1, "healthy");
+    frozen.thaw();
+    until("n3 knows the subscription", || nodes[2].subscribers("news") == 1).await;
+}
+
+#[tokio::test]
+async fn a_subscription_is_confirmed_while_a_node_behind_another_one_stands_still() {
+    let one = start("n1", &[]).await;
+    let two = start("n2", &[&one]).await;
+    let (three, freezer) = on_own_runtime(builder("n3").join([one.status().address])).await;
+    let nodes = [one, two, three];
+    whole(&nodes).await;
+    cut_apart(&nodes[..1], &nodes[2..]);
+    let _frozen = freezer.freeze().await;
+    let mut subscriber = nodes[0].subscribe("news").await.unwrap();
+    assert_eq!(nodes[1].publish("news", "healthy"), Ok(1));
+    assert_eq!(next(&mut subscriber).await.1, "healthy");
+}
+
+#[tokio::test]
+async fn a_subscription_waits_for_no_other_site_but_gets_the_reply_to_a_request_from_there() {
+    let near = builder("n1").zone("eu/a").start().await.unwrap();
+    let far = builder("n2").zone("us/a").join([near.status().address]);
+    let (far, freezer) = on_own_runtime(far).await;
+    let nodes = [near, far];
+    whole(&nodes).await;
+    let mut requests = nodes[1].subscribe("requests").await.unwrap();
+    until("n1 knows the subscription", || nodes[0].subscribers("requests") == 1).await;
+    // n2 says that it is busy, so the failure detector alone would not end the wait.
+    let frozen = freezer.freeze().await;
+    let mut replies = nodes[0].subscribe("replies").await.unwrap();
+    assert_eq!(nodes[0].publish("requests", "replies"), Ok(1));
+    frozen.thaw();
+    let (_, channel) = next(&mut requests).await;
+    assert_eq!(nodes[1].publish(channel, "reply"), Ok(1));
+    assert_eq!(next(&mut replies).await.1, "reply");
 }
 
 #[tokio::test]

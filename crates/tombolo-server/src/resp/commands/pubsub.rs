@@ -80,9 +80,10 @@ fn listen(kind: Listens, session: &mut Session, args: Args<'_>, reply: &mut Repl
     let open = || {
         sentinel.map_or_else(|| shared.node.subscriber(limit), |it| it.channels.subscriber(limit))
     };
+    let start = reply.len();
     let mut added = Vec::new();
     for name in args.from(1) {
-        match session.listening.subscribe(kind, name, open) {
+        match session.listening.subscribe(kind, name, start, open) {
             Ok(true) => added.push(name),
             Ok(false) => {}
             Err(error) => {
@@ -113,9 +114,7 @@ fn stop_listening(kind: Listens, session: &mut Session, args: Args<'_>, reply: &
         session.listening.unsubscribe(kind, name);
         // Write pending messages first: no message may follow the unsubscribe confirmation of its
         // channel.
-        let mut come = Reply::new(reply.protocol);
-        session.listening.write(&mut come, usize::MAX);
-        reply.raw(come.bytes());
+        session.listening.write_all(reply);
         confirm(kind, "unsubscribe", Some(name), confirmed(kind, session), reply);
     }
     session.note_subscriptions();

@@ -1,6 +1,7 @@
 //! A client connection. It executes all commands that have arrived, waits once until their writes
 //! are acknowledged, and sends all replies at once.
 
+mod confirming;
 mod input;
 mod output;
 mod read_buffer;
@@ -226,12 +227,8 @@ impl Connection {
     /// Executes every complete command that has arrived, and sends the replies. Returns false if
     /// the connection has to close.
     async fn answer(&mut self) -> io::Result<bool> {
-        if self.session.tracking.is_some() {
-            // Send pending invalidations first, so that the reply to a PING follows all earlier
-            // ones.
-            let listens = self.session.listening.is_subscribed();
-            self.session.client.stale.write(listens, &mut self.reply);
-        }
+        // Even the reply to a PING follows the invalidations of all earlier writes.
+        self.session.write_invalidations(&mut self.reply);
         // A connection whose last command was slow waits for its turn, too.
         self.session.give_way().await;
         loop {
@@ -386,9 +383,10 @@ impl Connection {
     /// acknowledgements.
     async fn send(&mut self) -> io::Result<()> {
         self.hold()?;
-        let Session { writes, shared, table, outbox, .. } = &mut self.session;
+        let Session { writes, shared, table, outbox, listening, .. } = &mut self.session;
         if writes.pending() > 0 {
-            outbox.drop_of(&writes.settle(&shared.settings, &mut self.reply).await);
+            let held_from = listening.held_from();
+            outbox.drop_of(&writes.settle(&shared.settings, &mut self.reply, held_from).await);
         }
         // As in Redis, a write's notifications are on their way before its client gets the reply.
         if writes.take_untold() {
@@ -398,8 +396,10 @@ impl Connection {
             // Boxed, so that idle connections have no room for it.
             Box::pin(self.session.empty_outbox()).await;
         }
-        // The replies may confirm subscriptions, which the other nodes must know by then.
-        self.session.listening.settled().await;
+        if let Some(unconfirmed) = self.session.listening.take_unconfirmed() {
+            // Boxed, so that idle connections have no room for it.
+            Box::pin(self.await_confirmation(unconfirmed)).await?;
+        }
         let listens = self.session.listening.is_subscribed();
         // The size limit of the last reply does not apply to push messages.
         self.reply.begin(usize::MAX);

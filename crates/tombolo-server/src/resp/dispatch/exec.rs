@@ -10,7 +10,7 @@ use std::mem::take;
 
 use tombolo::raw::{KeyWatch, RawTable};
 use tombolo_redis::protocol::{Args, Failure, Protocol, Reply};
-use tombolo_redis::spec::{Done, FLUSHES, READ, Spec, WRITE};
+use tombolo_redis::spec::{Done, FLUSHES, Spec, WRITE};
 use tombolo_redis::{Answer, Call, Ended, Header, Notes, spec};
 
 use super::checks::{check, reads_strict_table};
@@ -260,8 +260,8 @@ fn prepare(
         if spec.has(FLUSHES) {
             session.shared.notifier.flushes(&session.table);
         }
-        if let Some(tracking) = session.tracking.as_ref().filter(|_| !is_script && spec.has(READ)) {
-            tracking.reads(spec.keys_of(args));
+        if let Some(tracking) = &mut session.tracking {
+            tracking.uses(spec, args);
         }
         if is_script
             && let Some(text) = Stored::named_by(&session.shared, spec, args)
@@ -304,5 +304,7 @@ async fn execute_own(session: &mut Session, args: Args<'_>, whole: usize, reply:
         }
     };
     let done = done.await;
+    // A confirmation cannot be held back without the reply that contains it.
+    session.listening.hold_back_from(whole);
     replace_if_failed(session, done, start, reply);
 }

@@ -80,6 +80,9 @@ fn attempt(
     has_turn: bool,
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
+    if session.listening.delays(spec) {
+        return Ok(Step::BehindMessages);
+    }
     if is_client_paused(session, spec, args) || !has_turn && is_table_paused(session, spec, args)? {
         return Ok(Step::Paused);
     }

@@ -1,5 +1,6 @@
 //! Subscriptions of a connection, and the delivery of published messages.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::io;
 use std::pin::pin;
@@ -9,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use tombolo::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
-use tombolo_redis::spec::Done;
+use tombolo_redis::spec::{Done, Group, LISTENING, Spec};
 
 use crate::resp::events;
 use crate::resp::kill::OWN_TOPICS;
@@ -18,6 +19,9 @@ use crate::rights::Rights;
 
 /// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
 const SHARD: &[u8] = b"\0shard:";
+
+/// Bytes of [`Unconfirmed::ahead`] from which no further command runs before they are sent.
+const AHEAD_LIMIT: usize = 256 << 10;
 
 /// Refuses a channel that belongs to the server.
 pub(crate) fn check_channel(name: &[u8]) -> Done {
@@ -61,26 +65,54 @@ impl Listens {
     }
 }
 
+/// The subscriptions whose confirmations wait in the reply buffer until other nodes know them.
+///
+/// Invariant: from `held_from` on, the buffer has no message of a confirmed subscription. So later
+/// messages of those subscriptions may overtake that part of the buffer.
+pub(crate) struct Unconfirmed {
+    /// The topics, and then the patterns.
+    names: [BTreeSet<Vec<u8>>; 2],
+    /// Offset in the reply buffer of the first reply that has to wait.
+    pub(crate) held_from: usize,
+    /// Messages of confirmed subscriptions that are to be inserted at `held_from`.
+    pub(crate) ahead: Vec<u8>,
+    /// True if the connection had subscriptions before.
+    pub(crate) was_subscribed: bool,
+    /// True if the reply to a transaction waits, which may contain values for the client's cache.
+    pub(crate) has_transaction: bool,
+}
+
+impl Unconfirmed {
+    fn matches(&self, message: &Published) -> bool {
+        match &message.pattern {
+            None => self.names[0].contains(&message.topic[..]),
+            Some(pattern) => self.names[1].contains(&pattern[..]),
+        }
+    }
+}
+
 /// Subscriptions of a connection, with the messages that have come for them.
 #[derive(Default)]
 pub(crate) struct Listening {
     subscriber: Option<Box<Subscriber>>,
 
     shards: usize,
-    /// True if other nodes may not know the latest subscriptions yet.
-    is_new: bool,
+    unconfirmed: Option<Box<Unconfirmed>>,
     /// The client's user, if there may be keys that it must not hear of.
     pub(super) rights: Option<Box<(Arc<Shared>, Arc<User>)>>,
 }
 
 impl Listening {
-    /// Subscribes to a channel. `open` is called for the first subscription.
+    /// Subscribes to a channel. The reply that confirms the subscription begins at the offset
+    /// `start` of the reply buffer. `open` is called for the first subscription.
     pub(crate) fn subscribe(
         &mut self,
         kind: Listens,
         name: &[u8],
+        start: usize,
         open: impl FnOnce() -> Subscriber,
     ) -> Result<bool, SubscribeError> {
+        let was_subscribed = self.is_subscribed();
         let subscriber = self.subscriber.get_or_insert_with(|| Box::new(open()));
         let topic = kind.topic(name);
         let added = match kind {
@@ -89,7 +121,18 @@ impl Listening {
         };
         // Redis reports the number of shard channels separately from other subscriptions.
         self.shards += usize::from(added && kind.counts_as_shard(&topic));
-        self.is_new |= added;
+        if added {
+            let unconfirmed = self.unconfirmed.get_or_insert_with(|| {
+                Box::new(Unconfirmed {
+                    names: Default::default(),
+                    held_from: start,
+                    ahead: Vec::new(),
+                    was_subscribed,
+                    has_transaction: false,
+                })
+            });
+            unconfirmed.names[usize::from(kind == Listens::Pattern)].insert(topic);
+        }
         Ok(added)
     }
 
@@ -135,13 +178,73 @@ impl Listening {
         protocol == Protocol::Resp2 && self.is_subscribed()
     }
 
-    /// Waits until other nodes know the latest subscriptions. A client whose subscription is
-    /// confirmed gets everything that is published after that, on whichever node.
-    pub(crate) async fn settled(&mut self) {
-        if let Some(subscriber) = &self.subscriber
-            && std::mem::take(&mut self.is_new)
-        {
-            subscriber.settled().await;
+    /// True if a command must not run before the waiting confirmations are sent. Only commands that
+    /// change subscriptions may join them, so that a pipeline of these waits only once.
+    #[inline]
+    pub(crate) fn delays(&self, spec: &Spec) -> bool {
+        self.unconfirmed.as_ref().is_some_and(|unconfirmed| {
+            let changes_subscriptions = spec.group == Group::Pubsub && spec.has(LISTENING);
+            !changes_subscriptions || unconfirmed.ahead.len() > AHEAD_LIMIT
+        })
+    }
+
+    /// Makes the reply to a transaction, which begins at `start`, wait with the confirmations that
+    /// it contains.
+    pub(crate) fn hold_back_from(&mut self, start: usize) {
+        if let Some(unconfirmed) = &mut self.unconfirmed {
+            unconfirmed.held_from = start;
+            unconfirmed.has_transaction = true;
+        }
+    }
+
+    /// Returns [`Unconfirmed::held_from`], for a caller that moves the replies in the buffer.
+    pub(crate) fn held_from(&mut self) -> Option<&mut usize> {
+        self.unconfirmed.as_mut().map(|unconfirmed| &mut unconfirmed.held_from)
+    }
+
+    /// Hands the waiting confirmations to the caller, which sends them once they are settled.
+    #[inline]
+    pub(crate) fn take_unconfirmed(&mut self) -> Option<Box<Unconfirmed>> {
+        self.unconfirmed.take()
+    }
+
+    /// See [`Subscriber::settled`]. `None` if the connection has never subscribed.
+    pub(crate) fn settled(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
+        self.subscriber.as_ref().map(|subscriber| subscriber.settled())
+    }
+
+    /// Resolves when messages have come. Writes those of the `unconfirmed` subscriptions to `held`
+    /// and the others to `due`, up to about `limit` bytes in all.
+    pub(crate) fn poll_sort(
+        &mut self,
+        context: &mut Context<'_>,
+        unconfirmed: &Unconfirmed,
+        [due, held]: [&mut Reply; 2],
+        limit: usize,
+    ) -> Poll<io::Result<()>> {
+        let Some(subscriber) = &mut self.subscriber else { return Poll::Pending };
+        let mut next = Some(ready!(pin!(subscriber.next()).poll(context)).ok_or_else(missed)?);
+        let most = due.len() + held.len() + limit;
+        while let Some(message) = next {
+            let target = if unconfirmed.matches(&message) { &mut *held } else { &mut *due };
+            render(&message, self.rights.as_deref(), target);
+            next = if due.len() + held.len() <= most { subscriber.try_next() } else { None };
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes all messages that have come, within the reply to a command. While confirmations wait,
+    /// the messages of confirmed subscriptions go ahead of these instead.
+    pub(crate) fn write_all(&mut self, reply: &mut Reply) {
+        let Some(subscriber) = &mut self.subscriber else { return };
+        while let Some(message) = subscriber.try_next() {
+            // The size limit of the reply does not apply to messages.
+            let mut rendered = Reply::new(reply.protocol);
+            render(&message, self.rights.as_deref(), &mut rendered);
+            match self.unconfirmed.as_mut().filter(|it| !it.matches(&message)) {
+                Some(unconfirmed) => unconfirmed.ahead.extend_from_slice(rendered.bytes()),
+                None => reply.raw(rendered.bytes()),
+            }
         }
     }
 
@@ -178,7 +281,7 @@ impl Listening {
     }
 }
 
-fn missed() -> io::Error {
+pub(crate) fn missed() -> io::Error {
     io::Error::other("the client has missed messages of its channels")
 }
 

@@ -176,7 +176,14 @@ impl Writes {
 
     /// Waits once for all pending writes. In `reply`, an error replaces the reply to each write
     /// that is not acknowledged in time. Returns the places of these writes.
-    pub(crate) async fn settle(&mut self, settings: &Settings, reply: &mut Reply) -> Vec<usize> {
+    ///
+    /// `offset` is the beginning of a reply in the buffer, and moves with that reply.
+    pub(crate) async fn settle(
+        &mut self,
+        settings: &Settings,
+        reply: &mut Reply,
+        offset: Option<&mut usize>,
+    ) -> Vec<usize> {
         debug_assert!(
             self.pending.iter().all(|write| self.latest[write.slot].is_awaited),
             "no reply leaves before its write was waited for"
@@ -191,14 +198,22 @@ impl Writes {
             has_all &= latest.table.acknowledged(latest.receipt, settings.ack, left).await.is_ok();
         }
         settings.activity.acknowledged.add(began.elapsed());
-        let refused =
-            if has_all { Vec::new() } else { self.refuse_unacknowledged(settings, reply).await };
+        let refused = match has_all {
+            true => Vec::new(),
+            false => self.refuse_unacknowledged(settings, reply, offset).await,
+        };
         self.pending.clear();
         self.ended = 0;
         refused
     }
 
-    async fn refuse_unacknowledged(&self, settings: &Settings, reply: &mut Reply) -> Vec<usize> {
+    async fn refuse_unacknowledged(
+        &self,
+        settings: &Settings,
+        reply: &mut Reply,
+        mut offset: Option<&mut usize>,
+    ) -> Vec<usize> {
+        let old_offset = offset.as_deref().copied().unwrap_or(0);
         // An error rarely has the length of the reply that it replaces, so the buffer is rebuilt.
         let mut rebuilt = Reply::new(reply.protocol);
         let mut copied = 0;
@@ -215,6 +230,9 @@ impl Writes {
                 rebuilt.raw(&reply.bytes()[copied..write.reply.start]);
                 rebuilt.error(&failure::unacknowledged(&lacking, settings.ack_timeout).to_string());
                 copied = write.reply.end;
+                if let Some(offset) = offset.as_deref_mut().filter(|_| copied <= old_offset) {
+                    *offset = rebuilt.len() + old_offset - copied;
+                }
             }
         }
         rebuilt.raw(&reply.bytes()[copied..]);

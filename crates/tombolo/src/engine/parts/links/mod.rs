@@ -53,7 +53,12 @@ impl Links {
         assert!(timeouts.is_valid(), "the builder has checked the timeouts");
         Links {
             mesh: Arc::clone(&common.mesh),
-            topics: Arc::new(Topics::new(me.0, &common.mesh, &common.memory)),
+            topics: Arc::new(Topics::new(
+                me.0,
+                &common.mesh,
+                &common.memory,
+                timeouts.probe_timeout(),
+            )),
             timeouts,
             throttle,
             applied: Latencies::default(),
