@@ -245,6 +245,9 @@ impl Cluster {
         if self.plan.has_sentinels {
             line += &format!(" --sentinel {sentinel}");
         }
+        if self.plan.has_site_scope {
+            line += " --failover-scope site";
+        }
         if self.plan.expects {
             line += &format!(" --expect {}", members.len());
         }

@@ -32,6 +32,8 @@ pub struct Plan {
     /// True if the nodes are Sentinels. Those of a minority send their clients away, which hides
     /// what these would have been told.
     pub has_sentinels: bool,
+    /// True if the nodes have `--failover-scope site`.
+    pub has_site_scope: bool,
     /// True if the links are encrypted.
     pub has_secret: bool,
     pub snapshot_every: Duration,
@@ -68,6 +70,7 @@ impl Plan {
             nodes: 6,
             disks: 6,
             has_sentinels: true,
+            has_site_scope: true,
             has_ballast: false,
             clients: 4,
             zones: Some(ZONES[1]),
@@ -97,6 +100,7 @@ impl Plan {
             disks: if percent(15) { nodes.min(3) } else { nodes },
             expects: percent(50),
             has_sentinels: percent(45),
+            has_site_scope: false,
             has_secret: percent(5),
             snapshot_every: Duration::from_secs(one_of([2, 2, 10, 60])),
             has_ballast: !is_about_tables && percent(15),

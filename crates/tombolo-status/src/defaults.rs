@@ -26,7 +26,7 @@ default!(Status {
     name, cluster, cluster_names, secrets, version, address, verdict, verdict_line, ready, missing,
     members, sites, links, tables, discovery, refusals, cuts, rehearsing, leader, clocks, available,
     unavailable, joined, peer_tables, strict, freshness, paths, downs, long_tasks, faults,
-    snapshots, memory, certificates, level, not_serving, risks
+    snapshots, memory, certificates, level, not_serving, failover_scope, risks
 });
 
 default!(LinkStatus {

@@ -12,6 +12,7 @@
 mod conflict;
 mod defaults;
 mod discovery;
+mod failover_scope;
 mod freshness;
 mod json;
 mod latencies;
@@ -24,6 +25,7 @@ mod table;
 
 pub use conflict::{Conflict, KeyEvent, Undecided};
 pub use discovery::{BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reach};
+pub use failover_scope::FailoverScope;
 pub use freshness::{Freshness, MemberFreshness};
 pub use latencies::Latencies;
 pub use memory::MemoryStatus;

@@ -1,6 +1,7 @@
 //! Status of a node: the cluster, members and links as it sees them.
 
 use crate::discovery::DiscoveryStatus;
+use crate::failover_scope::FailoverScope;
 use crate::freshness::Freshness;
 use crate::json;
 use crate::memory::MemoryStatus;
@@ -54,6 +55,8 @@ pub struct Status {
     /// The reason why clients should go to another node, as `/ready?majority` gives it. `None` if
     /// the node is ready and has a majority.
     pub not_serving: Option<String>,
+    /// The group of nodes within which this node counts its majority.
+    pub failover_scope: FailoverScope,
     /// All members, this node first.
     pub members: Vec<MemberStatus>,
     /// The sites, by name. Empty unless this node has a zone, and knows several sites.

@@ -59,7 +59,7 @@ pub use tombolo_data::StreamId;
 pub use tombolo_discovery as discovery;
 pub use tombolo_status as status;
 #[doc(no_inline)]
-pub use tombolo_status::Status;
+pub use tombolo_status::{FailoverScope, Status};
 pub use tombolo_store::CountedSystem;
 pub use topics::{PublishError, Published, SubscribeError, Subscriber};
 pub use typed::{Bag, Batch, BeginsWith, Ref, Table, Transaction, Write};

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tombolo::{Ack, Consistency, Evict};
+use tombolo::{Ack, Consistency, Evict, FailoverScope};
 use tracing_subscriber::filter::Targets;
 
 use super::setting::{Parse, Value};
@@ -115,6 +115,12 @@ pub(super) const EVICTION: Value<Evict> = Value {
 pub(super) const CONSISTENCY: Value<Consistency> = Value {
     placeholder: "ordered|zonal|eventual|strict",
     accepted: "ordered, zonal, eventual or strict",
+    parse: Parse::One(|text| text.parse().ok()),
+};
+
+pub(super) const FAILOVER_SCOPE: Value<FailoverScope> = Value {
+    placeholder: "cluster|site",
+    accepted: "cluster or site",
     parse: Parse::One(|text| text.parse().ok()),
 };
 

@@ -73,7 +73,7 @@ impl Plan {
         let join =
             if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
         let zonal = place.as_ref().map_or_else(String::new, |Place { zone, relay }| {
-            format!(" --zone {zone} --advertise {relay} --consistency zonal")
+            format!(" --zone {zone} --advertise {relay} --consistency zonal --failover-scope site")
         });
         let ports = format!("--resp {resp} --http {http} --listen {cluster}");
         format!("serve --name {name} {ports}{join}{zonal} --drills")

@@ -145,6 +145,7 @@ async fn start(config: &Config, grant: &Grant, started_after: SystemTime) -> any
         .listen(config.listen)
         .join(config.join.iter().cloned())
         .zone(config.zone.as_deref().unwrap_or_default())
+        .failover_scope(config.failover_scope)
         .ack(config.ack)
         .ack_timeout(config.ack_timeout)
         .max_drift(config.max_drift)

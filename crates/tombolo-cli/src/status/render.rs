@@ -19,12 +19,14 @@ pub fn render(view: &Status, colours: bool) -> Page {
     let mut page = verdict_line(view, colours);
     let running = age(view.started, view.now);
     let seen = format!(
-        "cluster {}, as {} at {} sees it, running for {running}, version {}, level {}, {}",
+        "cluster {}, as {} at {} sees it, running for {running}, version {}, level {}, \
+         failover scope {}, {}",
         view.cluster,
         view.name,
         view.address,
         view.version,
         view.level,
+        view.failover_scope,
         memory(view)
     );
     page.toned(Tone::Faint, seen);

@@ -92,7 +92,7 @@ fn a_status_is_readable_at_a_glance() {
     let golden = "\
 split: n1 does not hear n3
 cluster tombolo, as n1 at 127.0.0.1:7381 sees it, running for 2 min, version 0.1.0, level 1, \
-memory 120 MiB of 360 MiB (33 %)
+failover scope cluster, memory 120 MiB of 360 MiB (33 %)
 an upgrade to protocol 2 is under way: it waits for n3
 refused 5 s ago, 10.0.0.9:7381: another cluster name?[2J
 

@@ -141,3 +141,90 @@ fn a_node_that_wakes_runs_only_the_commands_of_clients_that_still_wait() {
     assert_eq!(nodes[2].call(&["GET", "state"]), bulk("new"));
     assert_eq!(nodes[2].call(&["LLEN", "jobs"]), Reply::Integer(1));
 }
+
+/// Suspends the follower `nodes[2]` until keys of all kinds have passed their first deadlines, and
+/// renews them meanwhile. Returns the expiries that a subscriber on that node then gets.
+fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<Reply> {
+    let call = |line: &str| nodes[0].call(&line.split(' ').collect::<Vec<_>>());
+    assert_eq!(call("CONFIG SET notify-keyspace-events Exh"), ok());
+    assert_eq!(call("TOMBOLO CREATE rooms OWNER_DOWN hide INDEX 4"), ok());
+    let in_rooms = |node: &Node, line: &str| {
+        let mut caller = Caller::new(node).send(&["SELECT 4", line]);
+        caller.reply();
+        caller.reply()
+    };
+    let Reply::Bulk(Some(lease)) = in_rooms(&nodes[0], "TOMBOLO LEASE GRANT 3000") else {
+        panic!("no lease")
+    };
+    let renew = || {
+        assert_eq!(call("PEXPIRE string 3000"), Reply::Integer(1));
+        assert_eq!(call("PEXPIRE set 3000"), Reply::Integer(1));
+        call("HPEXPIRE hash 3000 FIELDS 1 f");
+        let term = in_rooms(&nodes[0], &format!("TOMBOLO LEASE RENEW {lease}"));
+        assert_eq!(term, Reply::Integer(3_000));
+    };
+    assert_eq!(in_rooms(&nodes[0], &format!("TOMBOLO WITH {lease} SET leased v")), ok());
+    wait_until("the follower has the table", || in_rooms(&nodes[2], "GET leased") == bulk("v"));
+    for line in ["SET string v", "SADD set m", "HSET hash f v", "SADD abandoned m"] {
+        call(line);
+    }
+    let mut subscriber = Caller::new(&nodes[2]).send(&["PSUBSCRIBE __keyevent@*expired"]);
+    subscriber.reply();
+    renew();
+    call("PEXPIRE abandoned 3000");
+    nodes[2].process.signal(Signal::STOP);
+    wait_until("the first deadlines have passed", || {
+        renew();
+        call("EXISTS abandoned") == Reply::Integer(0) && may_wake()
+    });
+    nodes[2].process.signal(Signal::CONT);
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            assert_eq!(nodes[2].call(&["EXISTS", "string", "set", "hash"]), Reply::Integer(3));
+            call("SET last v PX 300");
+            let keys = std::iter::from_fn(|| match Reply::read(&mut subscriber.0) {
+                Ok(Reply::Array(mut message)) => message.pop(),
+                _ => None,
+            });
+            keys.take_while(|key| *key != bulk("last")).collect()
+        });
+        wait_until("the subscriber has all events", || {
+            renew();
+            reader.is_finished()
+        });
+        reader.join().unwrap()
+    })
+}
+
+#[test]
+fn a_node_that_wakes_announces_only_the_keys_that_were_not_renewed_as_expired() {
+    assert_eq!(expiries_after_pause(&led_trio(&LINKS_LAST), || true), [bulk("abandoned")]);
+}
+
+#[test]
+fn a_node_that_wakes_and_needs_a_sync_announces_no_renewed_key_as_expired() {
+    let nodes = led_trio(&[]);
+    let has_one_link = |node: &Node| node.status().is_some_and(|view| view.links.len() == 1);
+    let expired = expiries_after_pause(&nodes, || nodes[..2].iter().all(has_one_link));
+    // The sync skips renewals, so the subscriber may be disconnected before the true expiry.
+    assert!(expired.is_empty() || expired == [bulk("abandoned")], "{expired:?}");
+}
+
+#[test]
+fn a_leader_lacks_a_majority_as_soon_as_it_writes_without_one() {
+    let nodes = led_trio(&LINKS_LAST);
+    let passes = || ["/ready?majority", "/ready?master"].map(|it| nodes[0].request("GET", it).code);
+    for (frozen, code) in [(2, 200), (1, 503)] {
+        wait_until("the leader is the master", || passes() == [200; 2]);
+        nodes[frozen].process.signal(Signal::STOP);
+        // The signal takes effect a moment later, so the first write may still be acknowledged.
+        wait_until("writers skip the frozen node", || {
+            assert_eq!(nodes[0].call(&["SET", "lock", "taken"]), ok());
+            let skipped = format!("writers do not wait for it peer=\"n{}\"", frozen + 1);
+            nodes[0].process.output().contains(&skipped)
+        });
+        assert_eq!(passes(), [code; 2]);
+    }
+    nodes[1].process.signal(Signal::CONT);
+    wait_until("the leader is the master again", || passes() == [200; 2]);
+}

@@ -305,6 +305,20 @@ fn writers_wait_for_a_flapping_peer_that_was_unresponsive_when_its_link_ended() 
 }
 
 #[test]
+fn the_penalty_is_waived_until_the_awaited_peers_make_a_majority() {
+    let mut a = Observer::linked_to(&["b", "c", "d", "e"]);
+    for peer in ["b", "c", "d", "e"].repeat(2) {
+        a.flap(peer);
+    }
+    assert_eq!(a.liveness.awaited().count(), 0);
+    for (peer, is_waived) in [("b", true), ("c", true), ("d", false)] {
+        assert_eq!(a.liveness.end_flapping(a.now, |it| it == process(peer)), is_waived, "{peer}");
+    }
+    a.sample("b", probe(700));
+    assert_eq!(a.liveness.awaited().collect::<Vec<_>>(), [&id("c")]);
+}
+
+#[test]
 fn a_link_that_another_one_replaces_did_not_break() {
     let mut a = Observer::linked_to(&["b"]);
     for _ in 0..3 {

@@ -202,7 +202,14 @@ impl Director {
         }
         for (sentinel, _, master) in &probed {
             let is_master = |node: &Node| Some(node.name()) == master.map(Node::name);
-            if let Some((master, Err(miss), _)) = probed.iter().find(|(node, ..)| is_master(node)) {
+            // A side that cannot serve the strict tables still has a master for the other tables.
+            let has_better_peer = |node: &Node| {
+                let mut serving = probed.iter().filter(|(_, served, _)| served.is_ok());
+                serving.any(|(it, ..)| network::between(node.machine.ip, it.machine.ip).is_none())
+            };
+            if let Some((master, Err(miss), _)) = probed.iter().find(|(node, ..)| is_master(node))
+                && has_better_peer(master)
+            {
                 let [sentinel, master] = [sentinel, master].map(|it| it.name());
                 fail(Promise::Sentinel, format!("{sentinel} names {master}: {:?}", miss.text()));
             }
@@ -240,22 +247,25 @@ impl Director {
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
+    /// Returns true if more than half of the members in the status of `node` are not linked with
+    /// it, and may be running.
+    async fn is_in_minority(&self, node: &'static Node) -> bool {
+        let Ok(body) = client::http(self.cluster, node, "GET /api/v1/status", &[]).await else {
+            return false;
+        };
+        let status: serde_json::Value = serde_json::from_slice(&body).expect("the status is JSON");
+        let listed = status["members"].as_array().expect("the status has members").iter();
+        let members: Vec<_> = listed.filter(|member| member["state"] != "left").collect();
+        let unreachable = members.iter().filter(|member| member["evidence"] == "silence");
+        2 * unreachable.count() > members.len()
+    }
+
     /// Checks what a node says after its faults have lasted.
     async fn check_still_node(&self, node: &'static Node, master: Option<&Node>) {
         let Ok(voters) = voters(self.cluster, node).await else { return };
-        // A node needs a leader, and that needs a majority of the voters.
-        let is_near =
-            |one: &Node, other: &Node| network::between(one.machine.ip, other.machine.ip).is_none();
-        let members = self.cluster.members();
-        let could_lead = |leader: &&Node| {
-            let votes = |it: &&&Node| voters.iter().any(|(name, _)| name == it.name());
-            let near = members.iter().filter(votes).filter(|it| it.runs() && is_near(leader, it));
-            votes(&leader)
-                && leader.runs()
-                && is_near(node, leader)
-                && 2 * near.count() > voters.len()
-        };
-        if let Some(master) = master.filter(|_| !members.iter().any(could_lead)) {
+        if let Some(master) = master
+            && self.is_in_minority(node).await
+        {
             let text = format!("{} has no majority, and names {}", node.name(), master.name());
             fail(Promise::Sentinel, text);
         }

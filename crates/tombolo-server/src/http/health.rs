@@ -28,6 +28,20 @@ struct Demands {
     caught_up: Option<String>,
     /// Present if the node must be linked with a majority. Its value means nothing.
     majority: Option<String>,
+    /// Present if the node must be the master. Its value means nothing.
+    master: Option<String>,
+}
+
+/// Returns the reason why this node is not the master, or `None` if it is.
+fn why_not_master(state: &ApiState) -> Option<String> {
+    let Some(server) = state.settings.activity.server() else {
+        return Some("the Redis port does not serve yet".to_owned());
+    };
+    match server.master_choice.master() {
+        Ok(master) if master.node == state.node.name() => None,
+        Ok(master) => Some(format!("the master is {}", master.node)),
+        Err(why) => Some(why),
+    }
 }
 
 pub(super) async fn ready(
@@ -35,7 +49,12 @@ pub(super) async fn ready(
     uri: Uri,
 ) -> Result<Response, ApiError> {
     let demands: Demands = params::query_of(&uri)?;
-    let mut missing = state.node.missing();
+    // Only a ready node is a candidate for the master. Asking the node again would wait for large
+    // transactions, and a proxy would then take a busy master for a dead one.
+    let mut missing = match demands.master {
+        Some(_) => Vec::from_iter(why_not_master(&state)),
+        None => state.node.missing(),
+    };
     if demands.caught_up.is_some() {
         let tables = state.node.catching_up();
         missing.extend(tables.iter().map(|table| format!("table {table} is catching up")));

@@ -21,6 +21,7 @@ mod failure;
 pub mod fuzzing;
 mod kill;
 mod libraries;
+mod master;
 mod notify;
 mod numbering;
 mod overruled;
@@ -60,8 +61,9 @@ use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
+use self::master::Candidacy;
 use self::own_tables::keep_saved;
-use self::sentinel::Sentinel;
+use self::sentinel::{Fencing, Sentinel};
 use self::shared::Shared;
 use crate::accept::{Backlog, Failures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
@@ -258,9 +260,21 @@ async fn follow_cluster(shared: Arc<Shared>) {
     );
 }
 
+/// Keeps this node a candidate for the master while it can be one. Never returns; the candidacy
+/// ends when the future is dropped.
 async fn watch_master(shared: Arc<Shared>) {
-    if let Some(sentinel) = &shared.sentinel {
-        sentinel.watch(&shared.registry).await;
+    // A Sentinel pushes changes to its clients. Proxies poll, so an idle node can wake less often.
+    let interval = Duration::from_millis(if shared.sentinel.is_some() { 100 } else { 250 });
+    let mut candidacy = Candidacy::new(&shared.master_choice);
+    let mut fencing = Fencing::default();
+    loop {
+        // Until its clients are disconnected, a node that is cut off gives out locks.
+        let peer_lost = shared.node.peer_lost();
+        let majority = candidacy.renew();
+        if let Some(sentinel) = &shared.sentinel {
+            sentinel.follow(&majority, &mut fencing, &shared.registry);
+        }
+        let _ = timeout(interval, peer_lost).await;
     }
 }
 

@@ -1,14 +1,9 @@
-//! The node as a Redis Sentinel: the choice of the node that clients are sent to.
+//! The node as a Redis Sentinel, which tells clients the address of the [master](super::master).
 //!
-//! Any node could be the master. A node offers itself while it is ready and has a majority, and the
-//! offer with the lowest name wins. So all Sentinels on one side agree without a vote. A node that
-//! keeps losing its majority leaves the clients to the others. With zonal tables, all that holds
-//! for each site.
-//!
-//! An offer is a subscription to a private topic, whose name has the node's addresses. Linked nodes
-//! know each other's subscriptions, so an offer ends with its link or its process.
+//! A client asks once, and then stays with its node. So the Sentinel also announces each change of
+//! the master, and disconnects the clients of a node that loses its majority, so that they ask
+//! again.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,20 +15,12 @@ use tombolo::raw::LocalTopics;
 use tombolo_platform::net::Listener;
 
 use super::clients::registry::Registry;
+use super::master::{Candidate, Majority, MasterChoice};
 use crate::lock::lock;
-
-/// Beginning of the topics that are offers.
-const OFFERS: &str = "\0tombolo:sentinel ";
-
-/// Interval at which the node renews its offer, and looks for a change of the master.
-const LOOK: Duration = Duration::from_millis(100);
 
 /// Time for which a new master is named before it is announced. Clients that have lost their
 /// connection ask meanwhile: ioredis gives up for good if the message comes while it asks.
 const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
-
-/// Time within which a further loss of the majority makes a node unsteady, and for which it is so.
-const UNSTEADY: Duration = Duration::from_secs(20);
 
 /// The port on which a node answers as a Redis Sentinel.
 #[derive(Debug)]
@@ -66,7 +53,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// A node that can be the master.
+/// A candidate for the master that has a Sentinel port, with its addresses.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Offer {
     pub(crate) node: String,
@@ -75,17 +62,14 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    fn topic(&self) -> String {
-        format!("{OFFERS}{} {} {}", self.data, self.sentinel, self.node)
-    }
-
-    fn parse(topic: &[u8]) -> Option<Offer> {
-        let mut words = str::from_utf8(topic).ok()?.strip_prefix(OFFERS)?.splitn(5, ' ');
+    /// Returns `None` for a candidate without a Sentinel port.
+    fn of(candidate: Candidate) -> Option<Offer> {
+        let mut words = candidate.addresses.split(' ');
         let mut address =
             || Some(Address { host: words.next()?.to_owned(), port: words.next()?.parse().ok()? });
         let data = address()?;
         let sentinel = address()?;
-        Some(Offer { node: words.next()?.to_owned(), data, sentinel })
+        Some(Offer { node: candidate.node, data, sentinel })
     }
 }
 
@@ -97,31 +81,17 @@ struct Named {
     replaced: Option<(Offer, Instant)>,
 }
 
-/// The latest loss of a node's majority.
+/// What [`Sentinel::follow`] remembers between its calls.
 #[derive(Default)]
-struct Loss {
-    at: Option<Instant>,
-    /// True if it came soon after the one before.
-    is_repeated: bool,
-}
-
-impl Loss {
-    fn is_recent(&self) -> bool {
-        self.at.is_some_and(|at| at.elapsed() < UNSTEADY)
-    }
-
-    fn note(&mut self) {
-        *self = Loss { at: Some(Instant::now()), is_repeated: self.is_recent() };
-    }
-
-    fn is_unsteady(&self) -> bool {
-        self.is_repeated && self.is_recent()
-    }
+pub(super) struct Fencing {
+    was_master: bool,
+    /// The time until which clients are turned away, unless the majority returns.
+    closed_until: Option<Instant>,
 }
 
 /// The state of a node's Sentinel.
 pub(crate) struct Sentinel {
-    node: Node,
+    pub(super) choice: MasterChoice,
     pub(crate) names: Vec<String>,
     pub(crate) own: Offer,
     /// The channels of the port. Clients of the data can neither publish nor be heard here.
@@ -135,7 +105,7 @@ pub(crate) struct Sentinel {
 impl Sentinel {
     pub(crate) fn new(node: &Node, port: SentinelPort) -> (Sentinel, Listener) {
         let sentinel = Sentinel {
-            node: node.clone(),
+            choice: MasterChoice::new(node, format!("{} {}", port.data, port.address)),
             names: port.names,
             own: Offer { node: node.name().to_owned(), data: port.data, sentinel: port.address },
             channels: node.local_topics(),
@@ -146,26 +116,17 @@ impl Sentinel {
         (sentinel, port.listener)
     }
 
-    /// Returns the offers of this node and the linked ones, the best first. With zonal tables, only
-    /// those of its own site.
+    /// Returns the candidates that have a Sentinel port, the best first.
     pub(crate) fn offers(&self) -> Vec<Offer> {
-        let topics = self.node.topics_beginning(OFFERS);
-        let offers = topics.keys().filter_map(|topic| Offer::parse(topic));
-        let site = self.node.site_members();
-        let offers = offers.filter(|it| site.as_ref().is_none_or(|site| site.contains(&it.node)));
-        let by_name: BTreeMap<_, _> = offers.map(|offer| (offer.node.clone(), offer)).collect();
-        by_name.into_values().collect()
+        self.choice.candidates().into_iter().filter_map(Offer::of).collect()
     }
 
     /// Returns the master, or the reason why there is none. Notes a change for its announcement.
     pub(crate) fn master(&self) -> Result<Offer, String> {
         // Locked from the start, so that an older choice cannot be noted after a newer one.
         let mut named = lock(&self.named);
-        self.node.lacks_majority().map_or(Ok(()), Err)?;
-        // A node that has just become ready makes its offer only at the next look.
-        let own = || self.node.missing().is_empty().then(|| self.own.clone());
-        let best = self.offers().into_iter().next().or_else(own);
-        let master = best.ok_or("no node with a Sentinel port is ready")?;
+        let master = Offer::of(self.choice.master()?);
+        let master = master.ok_or("no node with a Sentinel port is ready")?;
         if let Some(old) = named.latest.replace(master.clone()).filter(|old| *old != master) {
             named.replaced = Some((old, Instant::now() + ANNOUNCE_AFTER));
         }
@@ -194,51 +155,27 @@ impl Sentinel {
         self.turns_away.load(Ordering::Relaxed)
     }
 
-    /// Offers this node while it can be the master, and announces changes. Never returns; the
-    /// offer ends when the future is dropped.
+    /// Acts on a renewal of the node's candidacy, and announces changes of the master.
     ///
     /// When the node loses its majority, it disconnects the clients of its data, so that they ask
     /// again. A master goes on doing so until no other Sentinel can send them back.
-    pub(crate) async fn watch(&self, registry: &Registry) {
-        let topic = self.own.topic();
-        let mut offer = self.node.subscriber(0);
-        let mut has_served = false;
-        let mut loss = Loss::default();
-        let mut was_master = false;
-        let mut closed_until = Instant::now();
-        loop {
-            if offer.is_cut_off() {
-                offer = self.node.subscriber(0);
-            }
-            let minority = self.node.lacks_majority();
-            if minority.is_none() && self.node.missing().is_empty() {
-                if !loss.is_unsteady() || self.offers().is_empty() {
-                    // A node without room for the subscription tries again at the next look.
-                    let _ = offer.subscribe(&topic);
-                }
-                has_served = true;
-            } else {
-                offer.unsubscribe(&topic);
-            }
-            let lost = minority.as_ref().filter(|_| std::mem::take(&mut has_served));
-            if let Some(why) = lost {
-                tracing::warn!("the Sentinel names no master, and disconnects the clients: {why}");
-                loss.note();
-                let lasts = if was_master { self.named_after_loss } else { Duration::ZERO };
-                closed_until = Instant::now() + lasts;
-            }
-            let is_closed = minority.is_some() && Instant::now() < closed_until;
-            self.turns_away.store(is_closed, Ordering::Relaxed);
-            if lost.is_some() || is_closed {
-                let clients = registry.clients();
-                clients.iter().filter(|client| !client.is_sentinel).for_each(|it| it.kill());
-            }
-            // The majority may be lost just now, and the next look must still know the master.
-            if let Ok(master) = self.master() {
-                was_master = master.node == self.own.node;
-                self.announce_change();
-            }
-            tokio::time::sleep(LOOK).await;
+    pub(super) fn follow(&self, majority: &Majority, fencing: &mut Fencing, registry: &Registry) {
+        if let Majority::JustLost(why) = majority {
+            tracing::warn!("the Sentinel names no master, and disconnects the clients: {why}");
+            fencing.closed_until =
+                fencing.was_master.then(|| Instant::now() + self.named_after_loss);
+        }
+        let is_closed = !matches!(majority, Majority::Present)
+            && fencing.closed_until.is_some_and(|until| Instant::now() < until);
+        self.turns_away.store(is_closed, Ordering::Relaxed);
+        if is_closed || matches!(majority, Majority::JustLost(_)) {
+            let clients = registry.clients();
+            clients.iter().filter(|client| !client.is_sentinel).for_each(|it| it.kill());
+        }
+        // The majority may be lost just now, and the next call must still know the master.
+        if let Ok(master) = self.master() {
+            fencing.was_master = master.node == self.own.node;
+            self.announce_change();
         }
     }
 }

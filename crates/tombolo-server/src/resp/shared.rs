@@ -21,6 +21,7 @@ use super::clients::registry::Registry;
 use super::clients::turns::Turns;
 use super::failure;
 use super::libraries::Libraries;
+use super::master::MasterChoice;
 use super::notify::Notifier;
 use super::sentinel::Sentinel;
 use super::settings::Settings;
@@ -42,6 +43,7 @@ pub(crate) struct Shared {
     /// True once the eviction policy of the settings has had its turn.
     pub(crate) has_set_policy: AtomicBool,
     pub(crate) port: u16,
+    pub(crate) master_choice: MasterChoice,
     pub(crate) sentinel: Option<Sentinel>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
@@ -156,6 +158,10 @@ impl Shared {
         );
         let idle_timeout = settings.idle_timeout.map_or(0, |limit| limit.as_millis() as u64);
         let registry = Arc::<Registry>::default();
+        let master_choice = match &sentinel {
+            Some(sentinel) => sentinel.choice.clone(),
+            None => MasterChoice::new(&node, String::new()),
+        };
         Shared {
             libraries: Libraries::new(node.clone()),
             notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
@@ -166,6 +172,7 @@ impl Shared {
             idle_timeout: idle_timeout.into(),
             has_set_policy: AtomicBool::new(false),
             port,
+            master_choice,
             sentinel,
             registry,
             started: Instant::now(),

@@ -17,6 +17,10 @@ use crate::support::{Client, Server, any_port, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
+fn has_outage(fleet: &Fleet, name: &str) -> bool {
+    fleet[name].node.raw_table("locks").unwrap().outage().is_some()
+}
+
 /// Three voters, with a lock in the strict database 7.
 fn locked() -> Fleet {
     let fleet = Fleet::new("n1 n2 n3");
@@ -117,7 +121,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     fleet["n1"].connect().ask("tombolo create db7 consistency ordered", "+OK|");
     fleet["n1"].connect().ask("select 2", "+OK|");
     fleet.stop("n2 n3");
-    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
+    until("the log stands still", || has_outage(&fleet, "n1"));
     fleet.wipe("n3");
     fleet.start("n3");
     fleet.database("n3", 2).refused("select 7", &["TRYAGAIN"]);
@@ -136,7 +140,7 @@ fn a_strict_table_is_told_to_a_node_whose_only_peer_hears_of_it_later() {
     fleet["n1"].connect().ask("tombolo create db7", "+OK|");
     fleet["n1"].connect().ask("select 2", "+OK|");
     fleet.stop("n2 n3");
-    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
+    until("the log stands still", || has_outage(&fleet, "n1"));
     fleet.wipe("n2");
     fleet.wipe("n3");
     ["n2", "n3"].iter().for_each(|name| fleet["n1"].node.admin().cut(name).unwrap());
@@ -148,7 +152,7 @@ fn a_strict_table_is_told_to_a_node_whose_only_peer_hears_of_it_later() {
     for line in ["select 7", "select locks", "tombolo drop locks", "flushall"] {
         fleet.database("n3", 2).refused(line, &["TRYAGAIN"]);
     }
-    assert!(fleet["n3"].node.lacks_majority().is_some_and(|why| why.contains("strict tables")));
+    assert!(fleet["n3"].node.may_lack(Some("locks")).is_some());
 }
 
 #[apply(simulated)]
@@ -156,7 +160,7 @@ fn a_node_that_awaits_a_strict_table_neither_denies_it_nor_leaves_it_out() {
     let mut fleet = locked();
     fleet["n1"].connect().ask("set cart full", "+OK|");
     fleet.stop("n2 n3");
-    until("the log stands still", || fleet["n1"].node.lacks_majority().is_some());
+    until("the log stands still", || has_outage(&fleet, "n1"));
     fleet.wipe("n3");
     fleet.start("n3");
     until("n3 is ready", || fleet["n3"].node.status().ready);
@@ -222,8 +226,10 @@ fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
 #[apply(simulated)]
 fn changes_that_a_minority_refuses_have_no_effect_later() {
     let fleet = locked();
-    fleet.isolate("n3");
-    let mut alone = fleet["n3"].connect();
+    // A leader that has just been cut off would still propose a change, and answer `UNCERTAIN`.
+    let follower = if fleet.group("n1").leader.as_deref() == Some("n3") { "n2" } else { "n3" };
+    fleet.isolate(follower);
+    let mut alone = fleet[follower].connect();
     let changes = ["create jobs consistency strict", "drop locks", "alter locks max_memory 1mb"];
     for change in changes {
         alone.refused(&format!("tombolo {change}"), &["TRYAGAIN"]);

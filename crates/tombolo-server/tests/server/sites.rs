@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tombolo::Node;
+use tombolo::{FailoverScope, Node};
 use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
@@ -16,6 +16,7 @@ fn sites() -> [Server; 4] {
     let mut addresses = Vec::new();
     let servers = [("n1", "eu/a"), ("n2", "eu/b"), ("n3", "us/a"), ("n4", "us/b")].map(|it| {
         let builder = Node::builder().name(it.0).zone(it.1).join(addresses.clone());
+        let builder = builder.failover_scope(FailoverScope::Site);
         let server = Server::serving(builder, Settings::default(), true, Some(Duration::ZERO));
         addresses.push(server.node.status().address);
         server
@@ -123,7 +124,8 @@ fn a_table_that_would_hold_its_merges_cannot_be_zonal() {
 
 #[apply(simulated)]
 fn a_node_that_starts_alone_still_knows_the_members_of_its_site() {
-    let mut fleet = Fleet::new("n1@eu n2@us n3@us n4@us");
+    let mut fleet =
+        Fleet::scoped("n1@eu n2@us n3@us n4@us", Settings::default(), FailoverScope::Site);
     insist(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
     fleet.until_whole();
     for (node, name, serves) in [("n4@us", "n4", false), ("n1@eu", "n1", true)] {

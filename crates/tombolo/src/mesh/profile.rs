@@ -1,6 +1,7 @@
 //! The settings that a node tells its peers in the handshake.
 
 use serde::{Deserialize, Serialize};
+use tombolo_status::FailoverScope;
 
 /// The content of the field `more` of a hello or a welcome.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -18,9 +19,17 @@ pub(crate) struct Profile {
     /// True if the node has a discovery back-end, and may begin a cluster without
     /// [`expect`](crate::NodeBuilder::expect).
     pub(crate) lacks_expect: bool,
+    /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
+    pub(crate) failover_scope: FailoverScope,
 }
 
 impl Profile {
+    /// Returns true if the node counts its majority among the voters of the strict tables. Its
+    /// settings make database 0 strict, so it is of no use on a side that lacks those voters.
+    pub(crate) fn fails_over_with_voters(&self) -> bool {
+        self.failover_scope == FailoverScope::Cluster && self.strict_numbers.contains(&0)
+    }
+
     /// Returns the first part of the zone. All nodes without a zone have the empty one.
     pub(crate) fn site(&self) -> &str {
         self.zone.as_deref().and_then(|zone| zone.split('/').next()).unwrap_or_default()

@@ -65,11 +65,7 @@ pub(crate) fn of(
     };
     let names = Names::of(&known);
     let members: Vec<_> = known.iter().map(|listed| member(engine, listed, &names)).collect();
-    // The lags are summed while the tables are read: a link's lag is that of all tables together.
-    let mut lags: BTreeMap<Incarnation, u64> = BTreeMap::new();
-    let table = |view| table(engine, view, &names, &mut lags);
-    let mut tables: Vec<_> = table_views.iter().filter_map(table).collect();
-    tables.sort_by(|one, other| one.name.cmp(&other.name));
+    let (tables, lags) = tables_and_lags(engine, &table_views, &names);
     let clocks = clocks(engine);
     // Before it has joined, a node cannot judge a cluster that it may not be part of.
     let judged = joined.then(|| verdict::of(&members, &tables, &unfilled, steady_moment()));
@@ -91,6 +87,7 @@ pub(crate) fn of(
         verdict_line: line + verdict::of_strict(strict.as_ref()),
         ready: missing.is_empty(),
         not_serving: missing.first().cloned().or(minority),
+        failover_scope: engine.admission().local().profile.failover_scope,
         missing,
         links: links(engine, &link_views, &lags),
         discovery: discovery::of(engine, &members),
@@ -117,6 +114,19 @@ pub(crate) fn of(
         certificates: security::certificates(engine.admission().local()),
         risks: Vec::new(),
     }
+}
+
+/// Returns the statuses of the tables, sorted by name, and the lag of each link in all tables.
+fn tables_and_lags(
+    engine: &Engine,
+    views: &[TableView],
+    names: &Names,
+) -> (Vec<TableStatus>, BTreeMap<Incarnation, u64>) {
+    let mut lags = BTreeMap::new();
+    let status_of = |view| table(engine, view, names, &mut lags);
+    let mut tables: Vec<_> = views.iter().filter_map(status_of).collect();
+    tables.sort_by(|one, other| one.name.cmp(&other.name));
+    (tables, lags)
 }
 
 /// A member that the status lists, with its state.

@@ -3,22 +3,33 @@
 use crate::mesh::profile::Profile;
 use crate::model::memory::mebibytes;
 use std::collections::BTreeMap;
-use tombolo_core::{MemberState, some_of};
-use tombolo_status::{Risk, Status};
+use tombolo_core::{Consistency, MemberState, some_of};
+use tombolo_status::{FailoverScope, Risk, Status};
 
 /// The profiles of the members that this node has been linked with, and its own, by name.
 type Profiles = BTreeMap<String, Profile>;
+
+/// Prefix of the tables in which the server keeps its users, scripts and settings.
+const SERVER_TABLES: &str = "tombolo:";
+
+/// Number of nodes that a site needs to keep a majority, whichever node is unreachable.
+const MIN_SITE_NODES: usize = 3;
 
 /// A voter's name and zone.
 type Voter<'a> = (&'a str, Option<&'a str>);
 
 pub(crate) fn of(status: &Status, profiles: &Profiles) -> Vec<Risk> {
     let voters = voters(status, profiles);
+    let sites = sites(status, profiles);
     let found = [
         no_data_dir(status, profiles),
         two_voters(&voters),
         one_zone(&voters, status.strict.as_ref().is_some_and(|group| group.founded)),
         no_expect(status, profiles),
+        unequal_failover(status, profiles),
+        master_per_site(status, profiles).filter(|_| sites.len() > 1),
+        small_site(status, profiles, &sites),
+        zonal_without_site_scope(status, profiles).filter(|_| sites.len() > 1),
         unequal_memory(status),
         unfinished_upgrade(status),
     ];
@@ -114,6 +125,104 @@ fn no_expect(status: &Status, profiles: &Profiles) -> Option<Risk> {
     );
     let remedy = format!("Restart {names} with --expect and the number of nodes.");
     Some(risk("no_expect", danger, remedy))
+}
+
+/// Returns the number of members in each site. A member that has left counts, because a restart
+/// begins so.
+fn sites<'a>(status: &Status, profiles: &'a Profiles) -> BTreeMap<&'a str, usize> {
+    let mut sites = BTreeMap::new();
+    for profile in status.members.iter().filter_map(|member| profiles.get(&member.name)) {
+        *sites.entry(profile.site()).or_default() += 1;
+    }
+    sites
+}
+
+fn has_site_scope(profile: &Profile) -> bool {
+    profile.failover_scope == FailoverScope::Site
+}
+
+/// Returns the names of the users' tables that have one of the consistency `modes`.
+fn tables_with(status: &Status, modes: &[Consistency]) -> Vec<String> {
+    let of_users = status.tables.iter().filter(|table| !table.name.starts_with(SERVER_TABLES));
+    let found = of_users.filter(|table| modes.contains(&table.declaration.consistency));
+    found.map(|table| table.name.clone()).collect()
+}
+
+fn unequal_failover(status: &Status, profiles: &Profiles) -> Option<Risk> {
+    let groups = [
+        ("their site", members_with(status, profiles, has_site_scope)),
+        ("the voters", members_with(status, profiles, Profile::fails_over_with_voters)),
+        (
+            "all members",
+            members_with(status, profiles, |it| {
+                !has_site_scope(it) && !it.fails_over_with_voters()
+            }),
+        ),
+    ];
+    let used = groups.iter().filter(|(_, names)| !names.is_empty());
+    let rules: Vec<String> =
+        used.map(|(among, names)| format!("among {among} on {}", some_of(names))).collect();
+    if rules.len() < 2 {
+        return None;
+    }
+    let danger = format!(
+        "The nodes count their majority differently: {}. In a network partition, two sides can \
+         each have a master, and give out the same lock.",
+        rules.join("; ")
+    );
+    let remedy = "Give all nodes the same --failover-scope, --consistency and --strict-databases.";
+    Some(risk("unequal_failover", danger, remedy))
+}
+
+fn master_per_site(status: &Status, profiles: &Profiles) -> Option<Risk> {
+    let tables = tables_with(status, &[Consistency::Ordered, Consistency::Eventual]);
+    if tables.is_empty() || members_with(status, profiles, has_site_scope).is_empty() {
+        return None;
+    }
+    let danger = format!(
+        "With --failover-scope site, every site keeps a master in a network partition, also for \
+         the tables that are neither zonal nor strict: {}. Each site can then give out the same \
+         lock or job.",
+        some_of(&tables)
+    );
+    let remedy = "Move locks and queues to a strict table, and make the other tables zonal. Or \
+                  restart the nodes with --failover-scope cluster.";
+    Some(risk("master_per_site", danger, remedy))
+}
+
+fn small_site(status: &Status, profiles: &Profiles, sites: &BTreeMap<&str, usize>) -> Option<Risk> {
+    let small = sites.iter().filter(|(_, nodes)| **nodes < MIN_SITE_NODES);
+    let small: Vec<String> = small
+        .map(|(site, _)| if site.is_empty() { "(no zone)" } else { *site }.to_owned())
+        .collect();
+    if sites.len() < 2 || small.is_empty() {
+        return None;
+    }
+    members_with(status, profiles, has_site_scope).first()?;
+    let danger = format!(
+        "With --failover-scope site, clients fail over only within their site, and these sites \
+         have fewer than three nodes: {}. The loss of one machine can leave such a site without a \
+         master. The only node of a site stays its master even when it is cut off.",
+        some_of(&small)
+    );
+    let remedy = "Run three nodes in each site. If the zones are meant to be one site, name them \
+                  like eu/a and eu/b, or restart the nodes with --failover-scope cluster.";
+    Some(risk("small_site", danger, remedy))
+}
+
+fn zonal_without_site_scope(status: &Status, profiles: &Profiles) -> Option<Risk> {
+    let tables = tables_with(status, &[Consistency::Zonal]);
+    if tables.is_empty() || !members_with(status, profiles, has_site_scope).is_empty() {
+        return None;
+    }
+    let danger = format!(
+        "The failover scope is the cluster, although there are zonal tables: {}. Sentinels send \
+         the clients of all sites to one node, and a site that is cut off fails /ready?majority.",
+        some_of(&tables)
+    );
+    let remedy = "If each site should keep its clients, restart all nodes with --failover-scope \
+                  site. Otherwise make these tables ordered.";
+    Some(risk("zonal_without_site_scope", danger, remedy))
 }
 
 fn unequal_memory(status: &Status) -> Option<Risk> {

@@ -80,6 +80,10 @@ impl Strict {
         false
     }
 
+    pub(crate) fn serving_nodes(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     pub(crate) fn outage(&self) -> Option<String> {
         Some(ABSENT.to_owned())
     }

@@ -1,7 +1,7 @@
 //! The work that a member of the group does by the clock, and the further work of its leader.
 
 use super::catalog::{Catalog, Change};
-use super::serving::TICK;
+use super::serving::{ServingAnnouncement, TICK};
 use super::state::{Message, Strict, clocks, encode};
 use super::timeline::Told;
 use std::collections::BTreeMap;
@@ -32,6 +32,7 @@ impl Strict {
         let mut leaders = self.group.leader();
         let mut shown = self.shown.subscribe();
         let mut leading = Leading::default();
+        let mut announcement = ServingAnnouncement::default();
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -41,6 +42,7 @@ impl Strict {
                 _ = shown.changed() => {}
                 _ = ticks.tick(), if is_member => self.look_for_leader(),
             }
+            announcement.update(&self);
             if self.outage().is_some() {
                 self.failing.notify_waiters();
             }

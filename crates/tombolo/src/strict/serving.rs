@@ -2,8 +2,10 @@
 
 use super::state::{Shown, Strict};
 use crate::model::unchanged::Unchanged;
+use crate::topics::Subscriber;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 use tombolo_platform::timer::timeout;
 use tombolo_raft::Stage;
 use tombolo_status::StrictStatus;
@@ -18,7 +20,51 @@ pub(super) const TICK: Duration = Duration::from_millis(250);
 /// has not looked meanwhile.
 const LOOKS: u64 = 6;
 
+/// Prefix of the private topics by which nodes announce that they serve. The node's name follows.
+const SERVING_TOPICS: &str = "\0tombolo:strict ";
+
+/// Time for which a node serves before it announces that. After a new leader is elected, the other
+/// nodes have this long to follow it, before their clients are sent to the fastest node.
+const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
+
+/// Tells the linked nodes that this node serves the strict tables. The announcement is a
+/// subscription, so it ends with the link or the process.
+///
+/// It also ends long before this node has an [outage](Strict::outage). So when all nodes lose their
+/// leader together, the first one with an outage finds no announcement, and keeps its clients.
+#[derive(Default)]
+pub(super) struct ServingAnnouncement {
+    serves_since: Option<Instant>,
+    subscriber: Option<Subscriber>,
+}
+
+impl ServingAnnouncement {
+    /// Begins or ends the announcement. Call this at least once in every [`TICK`].
+    pub(super) fn update(&mut self, strict: &Strict) {
+        if !strict.group.has_followed_within(2 * TICK) {
+            *self = ServingAnnouncement::default();
+            return;
+        }
+        if self.serves_since.get_or_insert_with(Instant::now).elapsed() < ANNOUNCE_AFTER {
+            return;
+        }
+        if self.subscriber.as_ref().is_none_or(Subscriber::is_cut_off) {
+            let mut subscriber = Subscriber::new(strict.engine.links().topics(), 0);
+            let topic = format!("{SERVING_TOPICS}{}", strict.engine.me().name);
+            // A node without memory for the subscription tries again at the next call.
+            self.subscriber = subscriber.subscribe(topic).is_ok().then_some(subscriber);
+        }
+    }
+}
+
 impl Strict {
+    /// Returns the names of the linked nodes, and of this one, that have a [`ServingAnnouncement`].
+    pub(crate) fn serving_nodes(&self) -> Vec<String> {
+        let topics = self.engine.links().topics().census_of_linked(SERVING_TOPICS.as_bytes());
+        let names = topics.keys().map(|topic| &topic[SERVING_TOPICS.len()..]);
+        names.map(|name| String::from_utf8_lossy(name).into_owned()).collect()
+    }
+
     pub(super) fn look_for_leader(&self) {
         let is_led = self.group.has_followed_within(2 * TICK);
         self.unled.store(if is_led { 0 } else { self.unled.load(Relaxed) + 1 }, Relaxed);

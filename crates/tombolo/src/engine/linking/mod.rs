@@ -158,6 +158,7 @@ impl Engine {
             let closed =
                 link.data.is_closed() || link.control.is_closed() || link.topics.is_closed();
             self.handle(Event::Unlinked { peer: link.peer.clone(), closed });
+            self.membership.peer_lost().notify_waiters();
         }
     }
 }

@@ -1,0 +1,120 @@
+//! The choice of the master, as `/ready?master` reports it: only settings decide it, never tables.
+
+use std::time::Duration;
+
+use tombolo::{FailoverScope, Node};
+use tombolo_platform::task::sleep;
+use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{Server, until, web, whole};
+
+const LOCKS: &str = "tombolo create locks consistency strict index 7";
+
+/// Returns the names of the nodes that answer 200 to `/ready?CHECK`, separated by spaces.
+fn passing<'s>(servers: impl IntoIterator<Item = &'s Server>, check: &str) -> String {
+    let path = format!("/ready?{check}");
+    let passing = servers.into_iter().filter(|server| web::get(server.http, &path).0 == 200);
+    passing.map(|server| server.node.name()).collect::<Vec<_>>().join(" ")
+}
+
+#[track_caller]
+fn until_masters(fleet: &Fleet, names: &str) {
+    until(&format!("the masters {names}"), || passing(fleet.servers(), "master") == names);
+}
+
+fn risks(fleet: &Fleet) -> Vec<String> {
+    fleet["n1"].node.status().risks.into_iter().map(|risk| risk.name).collect()
+}
+
+#[apply(simulated)]
+fn one_node_is_the_master_after_each_failover_and_return() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    until_masters(&fleet, "n1");
+    fleet.stop("n1 n2");
+    until_masters(&fleet, "n3");
+    for name in ["n2", "n1"] {
+        fleet.start(name);
+        until_masters(&fleet, name);
+    }
+    assert_eq!(web::get(fleet["n3"].http, "/ready?master").1["missing"][0], "the master is n1");
+}
+
+#[apply(simulated)]
+fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_port() {
+    let one = Server::built(Node::builder().name("n1"), Settings::default(), false);
+    let builder = Node::builder().name("n2").join([one.node.status().address]);
+    let servers = [one, Server::serving(builder, Settings::default(), false, Some(Duration::ZERO))];
+    whole(&servers);
+    until("n2 is the master", || passing(&servers, "master") == "n2");
+    assert_eq!(servers[1].connect_to_sentinel().call("sentinel master shop")[7], "n2");
+}
+
+#[apply(simulated)]
+fn a_zonal_table_gives_no_further_master() {
+    let fleet = Fleet::new("n1@a n2@b n3@c");
+    insist(&mut fleet["n1"].connect(), "tombolo create trial consistency zonal");
+    fleet.until_whole();
+    assert_eq!(risks(&fleet), ["zonal_without_site_scope"]);
+    until_masters(&fleet, "n1");
+    fleet.isolate("n1");
+    until_masters(&fleet, "n2");
+    assert_eq!(passing(fleet.servers(), "majority"), "n2 n3");
+}
+
+#[apply(simulated)]
+fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
+    let mut fleet = Fleet::scoped("n1@a n2@b n3@c", Settings::default(), FailoverScope::Site);
+    until_masters(&fleet, "n1 n2 n3");
+    assert_eq!(risks(&fleet), ["master_per_site", "small_site"]);
+    insist(&mut fleet["n1"].connect(), "tombolo alter default consistency zonal");
+    // The server's own tables are eventual, and are no risk.
+    insist(&mut fleet["n1"].connect(), "acl setuser app");
+    assert_eq!(risks(&fleet), ["small_site"]);
+    fleet.stop("n3");
+    fleet.scope = FailoverScope::Cluster;
+    fleet.start("n3@c");
+    fleet.until_whole();
+    assert_eq!(risks(&fleet), ["unequal_failover", "small_site"]);
+}
+
+#[apply(simulated)]
+fn a_strict_table_does_not_take_the_master_from_the_other_tables() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    insist(&mut fleet["n1"].connect(), LOCKS);
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet.stop("n1 n2");
+    let locks = fleet["n3"].node.raw_table("locks").unwrap();
+    until("the strict table is not served", || {
+        assert_eq!(passing(fleet.servers(), "majority"), "n3");
+        locks.outage().is_some()
+    });
+    assert_eq!(passing(fleet.servers(), "master"), "n3");
+}
+
+#[apply(simulated)]
+fn nodes_whose_settings_make_database_0_strict_need_the_voters() {
+    let settings = Settings { strict_databases: vec![0], ..Settings::default() };
+    let mut fleet = Fleet::with("n1 n2 n3", settings);
+    fleet.until_voters("n3", "n1 n2 n3");
+    fleet.stop("n1");
+    until_masters(&fleet, "n2");
+    fleet.stop("n2");
+    until_masters(&fleet, "");
+}
+
+#[apply(simulated)]
+fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
+    let fleet = Fleet::new("n1 n2 n3");
+    insist(&mut fleet["n1"].connect(), LOCKS);
+    fleet.until_voters("n3", "n1 n2 n3");
+    sleep(Duration::from_secs(2));
+    let leader = fleet.group("n1").leader.unwrap();
+    let follower = if leader == "n1" { "n2" } else { "n1" };
+    fleet[follower].node.admin().cut(&leader).unwrap();
+    until("the follower steps aside", || {
+        fleet[follower].node.lacks_majority().is_some_and(|why| why.contains("strict tables"))
+    });
+    assert_eq!(passing(fleet.servers(), "majority").split(' ').count(), 2);
+}
