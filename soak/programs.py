@@ -121,8 +121,12 @@ class Nodes:
 
     def whole(self):
         is_whole = lambda node: self.status(node)["verdict"] == "whole"
+        def is_settled():
+            """HAProxy disconnects the clients when a node that has returned becomes the master."""
+            urllib.request.urlopen(f"http://{HOSTS[0]}:{HTTP}/ready?master", timeout=5).close()
+            return "node:n1" in redis_cli(BALANCER, "info", "server")
         try:
-            return all(map(is_whole, range(3))) and redis_cli(BALANCER, "ping") == "PONG\n"
+            return all(map(is_whole, range(3))) and is_settled()
         except OSError:
             return False
 
@@ -304,18 +308,20 @@ def try_with_sentinel(nodes, _server, command, name):
 
 
 def check_balancer_in_split(nodes):
-    """Checks that HAProxy takes its clients away from a node that is cut off."""
+    """Checks that HAProxy takes its clients away from a master that is cut off, and back."""
     def reached():
-        with contextlib.ExitStack() as stack:
+        # HAProxy closes the connections while there is no master.
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             clients = [stack.enter_context(socket.create_connection(BALANCER)) for _ in range(6)]
             for client in clients:
                 client.sendall(b"INFO server\r\n")
             return set(re.findall(r"node:(n\d)", str([client.recv(4096) for client in clients])))
-    wait_for(lambda: reached() == {"n1", "n2", "n3"}, "HAProxy uses all nodes")
-    nodes.cut_off(2)
-    wait_for(lambda: reached() == {"n1", "n2"}, "HAProxy uses only the majority")
+    wait_for(lambda: reached() == {"n1"}, "HAProxy uses only the master")
+    nodes.cut_off(0)
+    wait_for(lambda: reached() == {"n2"}, "HAProxy uses the master of the majority")
     nodes.heal()
     wait_for(nodes.whole, "the split is healed")
+    wait_for(lambda: reached() == {"n1"}, "HAProxy returns to the first master")
 
 
 def try_at_volume(nodes, _server, command, name):

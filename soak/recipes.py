@@ -156,9 +156,14 @@ def commands(plain, operator):
 
 def failover(shell, first_node):
     """Every client of docs/failover.md goes on when its node is killed."""
-    recipe = quoted("failover.md", "listen tombolo").replace("/etc/haproxy/", "")
-    (shell.folder / "haproxy.cfg").write_text(recipe + "    option log-health-checks\n")
-    balancer = shell.start("exec haproxy -db -f haproxy.cfg")
+    def start_haproxy(name, port):
+        recipe = quoted("failover.md", f"listen {name}").replace("/etc/haproxy/", "")
+        recipe = recipe.replace("*:6379", f"*:{port}") + "    option log-health-checks\n"
+        (shell.folder / f"{name}.cfg").write_text(recipe)
+        return shell.start(f"exec haproxy -db -f {name}.cfg")
+
+    balancer = start_haproxy("tombolo", 6379)
+    spreader = start_haproxy("spread", 6380)
     authority = str(shell.folder / "ca.pem")
     url = quoted("failover.md", "rediss://").replace("PASSWORD", PASSWORD)
     sentinel = {"redis": redis, "password": PASSWORD}
@@ -181,13 +186,21 @@ def failover(shell, first_node):
 
     # HAProxy uses a node before its first check, so a client that gets through proves little.
     for server in ("n1", "n2", "n3"):
-        until(balancer.output, f"tombolo/{server} succeeded, reason: Layer7")
+        until(spreader.output, f"spread/{server} succeeded, reason: Layer7")
+    until(balancer.output, "tombolo/n1 succeeded, reason: Layer7")
+    for server in ("n2", "n3"):
+        until(balancer.output, f"tombolo/{server} failed, reason: Layer7")
+    spread = redis.Redis("localhost", 6380, password=PASSWORD, ssl=True, ssl_ca_certs=authority)
+    nodes_of_one_machine = {reached(spread) for _ in range(6)}
+    assert nodes_of_one_machine in [{node} for node in NODES], nodes_of_one_machine
     for node in ("node-1", "node-2"):
         until(ioredis.output, f"node:{node}")
         for client in clients:
             until(lambda: reached(client), node)
         first_node.process.kill()
     until(balancer.output, "tombolo/n1 is DOWN")
+    until(spreader.output, "spread/n1 is DOWN")
+    until(lambda: reached(spread), "node-")
 
 
 def two_machines(folder):

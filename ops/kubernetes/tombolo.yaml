@@ -37,6 +37,9 @@ metadata:
   labels: {app: tombolo}
 spec:
   selector: {app: tombolo}
+  # Programs expect all their connections to reach one server. A day is the longest timeout.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:
     - {name: redis, port: 7379}
     - {name: http, port: 7380}

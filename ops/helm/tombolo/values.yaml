@@ -19,6 +19,7 @@ antiAffinity: required
 
 # The regions of a Kubernetes cluster that spans several, such as [eu-west-1, us-east-1]. The nodes
 # are spread evenly over them, and each gets the Service RELEASE-REGION with only its own nodes.
+# This also sets `failover-scope: site`, unless `settings` has that key.
 sites: []
 
 # The volume of each node, for snapshots and the log of strict tables.

@@ -116,6 +116,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: TOMBOLO_ZONE, value: "$(REGION)/$(ZONE)"}
             {{- end }}
+            {{- if and .Values.sites (not (hasKey .Values.settings "failover-scope")) }}
+            # A site that is cut off keeps the pods in its Service.
+            - {name: TOMBOLO_FAILOVER_SCOPE, value: site}
+            {{- end }}
             # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET

@@ -5,6 +5,9 @@ metadata:
   labels: {app: {{ .Release.Name }}}
 spec:
   selector: {app: {{ .Release.Name }}}
+  # Programs expect all their connections to reach one server. A day is the longest timeout.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:
     - {name: redis, port: 7379}
     - {name: http, port: 7380}
@@ -33,6 +36,8 @@ metadata:
   labels: {app: {{ $.Release.Name }}}
 spec:
   selector: {app: {{ $.Release.Name }}, topology.kubernetes.io/region: {{ quote . }}}
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:
     - {name: redis, port: 7379}
     - {name: http, port: 7380}
