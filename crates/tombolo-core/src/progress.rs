@@ -152,7 +152,8 @@ impl Peers {
 
     /// Returns true if writers wait for `peer` when it is linked.
     pub fn is_awaited(&self, peer: Incarnation) -> bool {
-        !self.doubted.contains(&peer) && !self.far.contains(&peer)
+        let is_skipped = self.get(peer).is_some_and(|it| it.acked < it.skipped_until);
+        !is_skipped && !self.doubted.contains(&peer) && !self.far.contains(&peer)
     }
 
     /// The last op that is acknowledged by every peer for which writers wait. `None` if there is no
@@ -173,6 +174,8 @@ pub struct Progress {
     acked: u64,
     /// Our last op that the peer's reported `seen` covers.
     held: u64,
+    /// Writers do not wait for the peer until it has acknowledged this op.
+    skipped_until: u64,
     /// Our last op at the last call of [`Progress::has_caught_up`].
     mark: u64,
     /// The peer's ops that arrived on this link. `None` until the peer has announced where its ops
@@ -237,6 +240,11 @@ impl Progress {
     pub(crate) fn has_caught_up(&mut self, last: u64) -> bool {
         let marked = core::mem::replace(&mut self.mark, last);
         self.acked >= marked
+    }
+
+    /// Keeps writers from waiting for the peer until it has acknowledged our op `seq`.
+    pub(crate) fn skip_until(&mut self, seq: u64) {
+        self.skipped_until = seq;
     }
 
     /// Notes that the peer acknowledged our ops up to `seq`.

@@ -333,13 +333,24 @@ impl World {
         let to = self.procs[peer].incarnation;
         let attached = self.procs[process].fan_out.iter().filter(|(_, at)| *at == peer);
         let tables: Vec<TableId> = attached.map(|(table, _)| *table).collect();
-        for table in tables {
+        for table in tables.iter().copied() {
             // `Attach` announces where the ops resume, so that the peer notices the gap (rule 13).
             let seq = self.procs[process].look(table, |t| t.resume()).unwrap_or(0);
             self.send(process, to, &Message::Attach { table, seq });
             self.acknowledge(process, table, to);
         }
-        self.event(process, Event::Resumed { peer: to });
+        for table in tables {
+            // Writers stop waiting for a merging peer whose queue has overflowed (rule 12).
+            let me = &mut self.procs[process];
+            if me.node.is_merging_with(table, to)
+                && let Some(truth) = me.truth.get_mut(&table)
+            {
+                for (_, links) in &mut truth.waiting {
+                    links.retain(|(awaited, _)| *awaited != peer);
+                }
+            }
+            self.event(process, Event::Resumed { peer: to, table });
+        }
     }
 
     /// Tests if a process has applied an op, even if its value was replaced since.

@@ -106,6 +106,14 @@ impl<S: Store> Table<S> {
         self.peers.set_doubted(peers);
     }
 
+    /// Keeps writers from waiting for `peer` until it has all that this node has written so far.
+    pub(crate) fn skip_until_caught_up(&mut self, peer: Incarnation) {
+        let last = self.last_written();
+        if let Some(progress) = self.peers.get_mut(peer) {
+            progress.skip_until(last);
+        }
+    }
+
     /// Sets the linked peers in other sites, if the table is zonal. No writer waits for them.
     pub fn set_far(&mut self, peers: BTreeSet<Incarnation>) {
         self.peers.set_far(peers);

@@ -43,6 +43,7 @@ fn bodies(effects: Vec<Effect>, to: &NodeId) -> Vec<AtomicMessage> {
 /// Completes the merge with a linked peer that has an open, empty copy. `effects` are those of the
 /// link.
 fn merges(node: &mut Node<Memory>, peer: &NodeId, mut effects: Vec<Effect>) -> Vec<Effect> {
+    node.tables().with(table(), |table| table.attach(peer.incarnation()));
     receives(node, peer, Message::Attach { table: table(), seq: 0 });
     effects.extend(receives(node, peer, atomic(AtomicMessage::Ready)));
     effects.extend(receives(node, peer, Message::Join(JoinState::Joined)));
@@ -116,9 +117,11 @@ fn recalls(node: &mut Node<Memory>, leader: &NodeId) -> Option<bool> {
 fn a_request_whose_leader_seems_to_have_ended_is_recalled_at_once() {
     let [first, second] = ["a", "b"].map(named);
     let (mut node, _) = waiting_for(&first);
-    node.handle(NOW, Event::Unlinked { peer: first, closed: true });
+    links_leader(&mut node, &second);
+    let probe = node.handle(NOW, Event::Unlinked { peer: first, closed: true });
     node.handle(NOW, Event::Dialled { address: "a:1".into(), met: Met::Closed });
-    assert_eq!(recalls(&mut node, &second), Some(true));
+    let request = asked(echoes(&mut node, &second, probe), &second);
+    assert_eq!(request.map(|it| it.is_recall), Some(true));
 }
 
 #[test]
@@ -321,4 +324,27 @@ fn a_leader_that_has_said_goodbye_is_needed_until_it_has_answered() {
     let mut effects = receives(&mut node, &leader, atomic(reply));
     effects.extend(tick(&mut node, NOW.0 + 200));
     assert!(is_released(effects));
+}
+
+/// The peer acknowledges nothing until its merge has ended, and a second sync has filled the gap.
+#[test]
+fn writers_skip_a_merging_peer_whose_queue_has_overflowed_until_it_has_the_dropped_ops() {
+    for has_merged in [false, true] {
+        let mut node = begun();
+        node.create(NOW, "t", Declaration::default()).unwrap();
+        let effects = links(&mut node, &peer());
+        let id = peer().incarnation();
+        node.tables().with(table(), |table| table.attach(id));
+        if has_merged {
+            merges(&mut node, &peer(), effects);
+        }
+        let change = tombolo_core::Change::Put { value: b"v", expires: None, owner: None };
+        node.tables().with(table(), |table| table.write(NOW, b"k", change).is_some());
+        let is_awaited = |node: &Node<Memory>| node.tables().with(table(), |it| it.is_awaited(id));
+        assert!(is_awaited(&node));
+        node.handle(NOW, Event::Resumed { peer: id, table: table() });
+        assert_eq!(is_awaited(&node), has_merged);
+        receives(&mut node, &peer(), Message::Ack { table: table(), seq: 1 });
+        assert!(is_awaited(&node));
+    }
 }

@@ -56,7 +56,7 @@ fn nothing_passes_between_islands_until_somebody_approves() {
 }
 
 #[test]
-fn a_leader_that_joins_another_island_does_not_lead_both_immediately() {
+fn both_sides_keep_their_leaders_until_an_approved_merge_has_ended() {
     split(
         "policy=newest merge=hold",
         "wait 2000
@@ -66,7 +66,8 @@ fn a_leader_that_joins_another_island_does_not_lead_both_immediately() {
          leads 0
          leads 2
          approve 0
-         fails leads 0
+         leads 0
+         leads 2
          wait 2000
          claim 2 both mine
          wait 500

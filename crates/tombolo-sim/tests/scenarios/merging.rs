@@ -29,6 +29,7 @@ const ONE_LEADER: &str = "wait 600
 fn slow_sync(requester: usize, responder: usize) -> String {
     format!(
         "heal {requester} {responder}
+        link {requester} {responder}
         come {requester} {responder} begun
         hold {responder} {requester} messages 500
         wait 100
@@ -42,7 +43,7 @@ fn a_node_that_has_missed_writes_waits_alone() {
         fails leads 0
         claim 2 lock b
         wait 50
-        done 2
+        expect 2 lock b
         ";
     let heal = slow_sync(0, 1);
     scenario(3, &format!("{PARTITION}claim 1 k v\nwait 50\n{heal}{script}{ONE_LEADER}"));
@@ -83,6 +84,7 @@ fn a_restarted_node_does_not_stop_the_leader_that_lacks_its_snapshot() {
         wait 50
         reload 0
         heal 0 1
+        link 0 1
         come 1 0 begun
         hold 0 1 messages 500
         wait 100

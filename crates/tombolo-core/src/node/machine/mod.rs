@@ -86,7 +86,10 @@ impl<T: Tables> Node<T> {
             }
             Event::Unlinked { peer, closed } => self.on_unlinked(now, &peer, closed),
             Event::Received { from, message } => self.on_message(now, from, message),
-            Event::Gap { table, .. } | Event::Answered { table, .. } if !cx.catalog.has(table) => {}
+            Event::Gap { table, .. }
+            | Event::Answered { table, .. }
+            | Event::Resumed { table, .. }
+                if !cx.catalog.has(table) => {}
             Event::Gap { from, table } => {
                 catching_up::release_ops(cx, table);
                 replication.ask(cx, now, from, table);
@@ -108,8 +111,13 @@ impl<T: Tables> Node<T> {
             }
             Event::LinksSampled(samples) => cx.on_links_sampled(now, &samples),
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
-            Event::Resumed { peer } => {
-                cx.attention.awake().iter().for_each(|id| leaders.ask_again(now, peer, *id));
+            Event::Resumed { peer, table } => {
+                leaders.ask_again(now, peer, table);
+                // The peer acknowledges nothing until a sync has brought the dropped ops. For a
+                // merging peer, that sync has to wait for the entire merge.
+                if leaders.merging_peers(table).any(|merging| merging == peer) {
+                    cx.catalog.with(table, |it| it.skip_until_caught_up(peer));
+                }
             }
             Event::NameTaken { taken } => cx.join.set_name_taken(taken),
             Event::TimeRefused { address, ahead, offset } => {
