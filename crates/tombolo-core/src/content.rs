@@ -223,11 +223,15 @@ impl<S: Store> Content<S> {
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
             Change::Put { .. } | Change::Delete | Change::Retract => {}
         }
+        self.replica.begin_change(now);
         self.tell_expiry_of(key, now);
         self.feed.before_change(key, now, &self.replica);
-        let event = self.replica.write(now, key, change)?;
-        self.follow_event(key, &event);
-        Some(self.replica.written(&event))
+        let event = self.replica.write(now, key, change);
+        if let Some(event) = &event {
+            self.follow_event(key, event);
+        }
+        self.replica.end_change();
+        Some(self.replica.written(&event?))
     }
 
     /// Remembers that the write `dot` executed the request `id`, with the result `told`.
@@ -250,18 +254,21 @@ impl<S: Store> Content<S> {
         if let (None, Some(deadline)) = (op.entry.value, op.entry.expires)
             && self.replica.reclaims()
         {
-            let time = self.replica.time().max(deadline);
+            let time = self.replica.expiry_time().max(deadline);
             return op
                 .replaces
                 .iter()
                 .for_each(|it| self.reclaim(op.key, *it, time, Reclaimer::Unknown));
         }
-        self.tell_expiry_of(op.key, op.entry.stamp.millis());
-        self.feed.before_change(op.key, self.replica.time(), &self.replica);
+        let written = self.replica.time_proved_by(op);
+        self.replica.begin_change(written);
+        self.tell_expiry_of(op.key, written);
+        self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
         self.note_foreign(op.key, &op.entry);
         self.conflicts.on_op(op, &self.replica);
         self.replica.merge(op.key, op.replaces, Some(op.entry), true);
         self.follow_event(op.key, &op.entry);
+        self.replica.end_change();
     }
 
     /// Removes `dots` from `key` and adds `new`, whose writer may or may not have seen those dots.
@@ -270,8 +277,11 @@ impl<S: Store> Content<S> {
         if !dots.is_empty() && self.replica.clear_markers().contains(key) {
             while self.free_next() {}
         }
-        self.feed.before_change(key, self.replica.time(), &self.replica);
-        new.inspect(|entry| self.note_foreign(key, entry));
+        self.feed.before_change(key, self.replica.expiry_time(), &self.replica);
+        if let Some(entry) = &new {
+            self.replica.note_unproved_expiry(key, entry);
+            self.note_foreign(key, entry);
+        }
         self.replica.merge(key, dots, new, false);
         match &new {
             Some(event) => self.follow_event(key, event),

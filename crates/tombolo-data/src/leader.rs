@@ -110,6 +110,10 @@ impl<S: Store> Writer<'_, '_, S> {
     /// this at least once a second while the table has collections or leases, and again at once
     /// while there is more.
     pub fn upkeep(&mut self) -> Upkeep {
+        // What seems to have expired may have been renewed.
+        if self.table.defers_expiries() {
+            return Upkeep::default();
+        }
         let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
         let has_more = self.table.has_leases() && self.end_leases();
         if !has_collections || self.table.is_paused() {

@@ -1,8 +1,10 @@
 //! Removal of expired values, and of records whose owner was superseded (rules 9 and 10).
 
+use super::deferral::Deferral;
 use super::{Removed, Replica};
 use crate::clock::Dot;
 use crate::entry::{EntryRef, fingerprint_of};
+use crate::message::OpRef;
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -131,5 +133,70 @@ impl<S: Store> Replica<S> {
         self.tombstones.insert(dot, key, true);
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
+    }
+}
+
+/// Deferring the effects of expiry while renewals may be missing. See `deferral.rs`.
+impl<S: Store> Replica<S> {
+    /// Begins or ends a deferral. Call this before [`Replica::set_time`], because a deferral begins
+    /// at the previous time.
+    #[inline]
+    pub fn defer_expiries(&mut self, defers: bool) {
+        self.deferral = defers.then(|| self.deferral.unwrap_or(Deferral::new(self.time)));
+    }
+
+    /// Returns true during a deferral.
+    #[inline]
+    pub fn defers_expiries(&self) -> bool {
+        self.deferral.is_some()
+    }
+
+    /// Returns the time up to which a deadline is known to have passed without a renewal. Outside
+    /// of a deferral that is the cluster time.
+    #[inline]
+    pub fn expiry_time(&self) -> Millis {
+        self.deferral.map_or(self.time, Deferral::expiry_time)
+    }
+
+    /// Returns the same as [`Replica::expiry_time`] for the key that is being changed.
+    #[inline]
+    pub fn change_time(&self) -> Millis {
+        self.deferral.map_or(self.time, Deferral::change_time)
+    }
+
+    /// Sets the time at which the next write was made. Call [`Replica::end_change`] after it.
+    #[inline]
+    pub fn begin_change(&mut self, written: Millis) {
+        if let Some(deferral) = &mut self.deferral {
+            deferral.begin_change(written);
+        }
+    }
+
+    /// Ends what [`Replica::begin_change`] has begun.
+    #[inline]
+    pub fn end_change(&mut self) {
+        if let Some(deferral) = &mut self.deferral {
+            deferral.end_change();
+        }
+    }
+
+    /// Returns the time up to which `op` proves that its key was not renewed. Outside of a deferral
+    /// that is the time of the op.
+    #[inline]
+    pub fn time_proved_by(&self, op: &OpRef<'_>) -> Millis {
+        match self.deferral {
+            Some(deferral) => deferral.time_proved_by(op, &self.origins),
+            None => op.entry.stamp.millis(),
+        }
+    }
+
+    /// Counts a [skip](Replica::skips) if a sync brings the value `new`, and the present value of
+    /// `key` had a deferred deadline before `new` was written. A sync does not show whether the key
+    /// was renewed or has expired in between, so watchers may miss an expiry.
+    pub fn note_unproved_expiry(&mut self, key: &[u8], new: &EntryRef<'_>) {
+        let Some(deferral) = self.deferral else { return };
+        let mut is_unproved = false;
+        self.store.entries(key, &mut |old| is_unproved |= deferral.may_have_expired(&old, new));
+        self.skips += u64::from(is_unproved && !self.origins.refuses(new.dot));
     }
 }

@@ -6,6 +6,7 @@
 //! the change.
 
 mod basis;
+mod deferral;
 mod delta;
 mod expiry;
 mod horizon;
@@ -18,6 +19,7 @@ mod tombstones;
 mod write;
 
 use basis::Basis;
+use deferral::Deferral;
 use delta::Removed;
 pub use delta::{Delta, Discarded};
 use expiry::Expiring;
@@ -58,6 +60,8 @@ pub struct Replica<S> {
     basis: Basis,
     /// The cluster time that was passed to the last step.
     time: Millis,
+    /// `Some` while the effects of expiry are deferred.
+    deferral: Option<Deferral>,
     /// Number of keys that hold a value.
     keys: usize,
     /// Values with an expiry. Without any, a sweep has nothing to find.
@@ -90,6 +94,7 @@ impl<S: Store> Replica<S> {
             horizon: Horizon::default(),
             basis: Basis::default(),
             time: Millis(0),
+            deferral: None,
             keys: 0,
             expiring: Expiring::default(),
             expired: 0,

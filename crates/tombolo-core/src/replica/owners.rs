@@ -127,14 +127,16 @@ impl<S: Store> Replica<S> {
     /// visible.
     #[cold]
     pub fn refresh_leases(&mut self) -> BTreeSet<Incarnation> {
-        let turned = self.owners.leases.refresh(&self.store, self.time);
+        let time = self.expiry_time();
+        let turned = self.owners.leases.refresh(&self.store, time);
         self.show_leases(turned)
     }
 
     /// Hides the records of the leases whose term is over, and has the next sweeps remove those of
     /// the leases that have ended. Returns the owners whose records became hidden or visible.
     pub fn tick_leases(&mut self, stable: &VersionVector) -> BTreeSet<Incarnation> {
-        let turned = self.owners.leases.tick(self.time);
+        let time = self.expiry_time();
+        let turned = self.owners.leases.tick(time);
         if self.owners.are_watched() && self.is_whole() {
             self.owners.purged.extend(self.owners.leases.ended(|dot| stable.covers(dot)));
             self.forget_purged();

@@ -191,6 +191,22 @@ impl<S: Store> Table<S> {
         self.content.tell_expiries(bracket)
     }
 
+    /// Begins or ends a time in which renewals may be missing, as after a pause of the process.
+    /// Call this before each step that passes the cluster time.
+    ///
+    /// Meanwhile no deadline that passes is told to watchers, no expired value is swept, and no
+    /// client lease ends by its term. A key that expired before a later write of it is still told
+    /// before that write. A strict table never defers, because its time comes with its writes.
+    #[inline]
+    pub fn defer_expiries(&mut self, defers: bool) {
+        self.content.replica_mut().defer_expiries(defers && !self.is_strict);
+    }
+
+    /// Returns true while [expiries are deferred](Table::defer_expiries).
+    pub fn defers_expiries(&self) -> bool {
+        self.content.replica().defers_expiries()
+    }
+
     /// The time of the next expiry that [`Table::tell_expiries`] will tell, if that is near.
     pub fn next_expiry(&self) -> Option<Millis> {
         self.content.feed().next_expiry()
@@ -270,7 +286,11 @@ impl<S: Store> Table<S> {
     /// clock from removing the value early for all nodes (rule 9).
     pub fn sweep(&mut self, time: Millis, which: Sweep) -> bool {
         self.set_wall(time);
-        let which = if self.is_strict { Sweep::All } else { which };
+        let which = match which {
+            _ if self.is_strict => Sweep::All,
+            _ if self.defers_expiries() => Sweep::Nothing,
+            which => which,
+        };
         if self.paused {
             return false;
         }

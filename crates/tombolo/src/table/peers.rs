@@ -17,7 +17,7 @@ impl RawTable {
         frame: &[u8],
     ) -> Arrival {
         let mut machine = self.state.machine.lock();
-        machine.table_mut().set_wall(self.now());
+        self.set_clock(machine.table_mut());
         let (arrival, is_passed) = machine.take_in(from, ops, true);
         if is_passed {
             machine.pass_on((origin, from), &[frame]);
@@ -34,7 +34,7 @@ impl RawTable {
         frames: &[&[u8]],
     ) -> Result<Arrival, DecodeError> {
         let mut machine = self.state.machine.lock();
-        machine.table_mut().set_wall(self.now());
+        self.set_clock(machine.table_mut());
         let mut worst = Arrival::InOrder;
         let mut passed = Vec::new();
         let mut replaces = Vec::new();
@@ -63,8 +63,8 @@ impl RawTable {
         link.send(&Message::Attach { table: self.id(), seq: machine.attach(link) });
     }
 
-    /// Resumes the ops on a link whose queue had overflowed and has been written. Tells the peer
-    /// where the ops continue, and repeats the last acknowledgement.
+    /// Resumes the ops on a link whose queue has dropped some of them. Tells the peer where the ops
+    /// continue, and repeats the last acknowledgement.
     pub(crate) fn resume(&self, link: &Arc<Link>) {
         let mut machine = self.state.machine.lock();
         if machine.table().is_attached(link.incarnation) {

@@ -65,7 +65,7 @@ use super::oversight::Progress;
 use super::parts::access::Route;
 use super::parts::machine::Machine;
 use super::{OPTIMISTIC_RUNS, RawTable};
-use crate::clock::{millis_at, moment, now, now_and_nanos};
+use crate::clock::{millis_at, moment, now};
 use crate::model::error::WriteError;
 use crate::model::receipt::{Ack, AckTimeout, Acked, Receipt};
 use std::iter::once;
@@ -1007,9 +1007,8 @@ impl RawTable {
         let (table, keyspace, peers) = machine.writing();
         let pressure = self.pressure();
         let room = self.memory().room();
-        let (now, steady) = now_and_nanos();
-        let now = self.state.time.logged().unwrap_or(now);
-        let has_stalled = self.mesh().has_stalled(Millis(steady / 1_000_000));
+        let (now, steady) = self.read_clock(table);
+        let has_stalled = self.mesh().has_stalled(steady);
         let result = step(&mut Writer {
             table,
             keyspace,

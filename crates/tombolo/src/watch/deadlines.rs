@@ -1,7 +1,7 @@
 //! Expiry times of the values that a watch has emitted, so that it can emit their deletes on time.
 
 use super::WatchEvent;
-use crate::clock::ClockOffset;
+use crate::clock::{ClockOffset, steady};
 use crate::table::RawTable;
 
 use std::collections::{BTreeSet, HashMap};
@@ -15,6 +15,9 @@ use tombolo_platform::timer::sleep;
 
 /// Longest sleep of the timer. Expiries use the table's time, which may jump meanwhile.
 const LONGEST: Duration = Duration::from_secs(1);
+
+/// Interval at which a due expiry checks if the node has caught up after a pause.
+const CATCH_UP_CHECK: Duration = Duration::from_millis(50);
 
 /// The key and the value of the delete event to emit at an expiry.
 struct End {
@@ -84,7 +87,10 @@ impl Deadlines {
     ) -> Option<WatchEvent> {
         loop {
             let (at, _) = self.by_time.first()?;
-            let left = Duration::from_millis(at.since(table.now()));
+            let mut left = Duration::from_millis(at.since(table.now()));
+            if left.is_zero() && table.may_lack_renewals(steady()) {
+                left = CATCH_UP_CHECK;
+            }
             if !left.is_zero() {
                 self.timer.as_mut().reset(Instant::now() + left.min(LONGEST));
                 if self.timer.as_mut().poll(context).is_pending() {

@@ -13,6 +13,7 @@ pub use database::DatabaseWatch;
 pub use stream::Watch;
 pub use typed::TableWatch;
 
+use crate::clock::steady;
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -123,6 +124,7 @@ impl RawTable {
 
     /// Tells all watches of the table of each expiry within 50 milliseconds, as long as the future
     /// runs. The table then keeps up to 16 MiB of the keys that expire in the next minute.
+    /// After a pause of the process, expiries wait until the node has the renewals that it missed.
     ///
     /// The future does not keep the node running. It ends with the node, or when the table is
     /// dropped. If it is dropped before, later expiries are told by the sweep.
@@ -143,15 +145,33 @@ impl RawTable {
                 {
                     let _ = Box::pin(strict.request(&table, None, BARRIER)).await;
                 }
-                let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
-                told = table.now();
-                while table.with_writer(|writer| writer.tell_expiries(&mut after)) {
-                    tokio::task::yield_now().await;
-                }
+                told = table.tell_expiries_after(told).await;
                 timer::sleep(LOOK).await;
             }
         };
         async move { _ = running.run_until_cancelled(telling).await }
+    }
+
+    /// Tells the watches of the expiries after the time `told`. Returns the time up to which they
+    /// are told now, which is `told` again if the node has to catch up first.
+    async fn tell_expiries_after(&self, told: Millis) -> Millis {
+        let mut after = (Millis(told.0.saturating_sub(LATE)), Box::default());
+        let began = self.now();
+        loop {
+            // After a short pause of the process, the renewals in its sockets are read meanwhile.
+            if self.may_lack_renewals(steady()) {
+                timer::sleep(LOOK).await;
+            }
+            self.note_expiry_check();
+            let has_more = self.with_writer(|writer| {
+                (!writer.table.defers_expiries()).then(|| writer.tell_expiries(&mut after))
+            });
+            match has_more {
+                Some(true) => tokio::task::yield_now().await,
+                Some(false) => return began,
+                None => return told,
+            }
+        }
     }
 
     /// Makes this node [announce](Watch::with_announcements) each eviction as such, and the removal

@@ -1,7 +1,13 @@
 //! The time by which the readers of a table see expiries.
 
-use std::sync::atomic::{AtomicU64, Ordering::Acquire};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Relaxed};
 use tombolo_core::Millis;
+
+/// Milliseconds since the last check for expiries that indicate a short pause of the process. The
+/// checks are 50 ms apart. The range has an end, because the checks may have stopped for good, and
+/// because the node notices a longer pause by itself.
+const SHORT_PAUSE: Range<u64> = 150..1_000;
 
 /// The cluster time, or in a strict table the time of its log. Readers take no lock.
 #[derive(Default)]
@@ -11,6 +17,8 @@ pub(in crate::table) struct Time {
     logged: AtomicU64,
     /// Number of times that the records began to be replaced by those of a snapshot.
     reloads: AtomicU64,
+    /// The steady time of the last check for expiries that watchers get on time.
+    expiries_checked: AtomicU64,
 }
 
 impl Time {
@@ -31,6 +39,16 @@ impl Time {
 
     pub(in crate::table) fn reloads(&self) -> u64 {
         self.reloads.load(Acquire)
+    }
+
+    pub(in crate::table) fn note_expiry_check(&self, steady: Millis) {
+        self.expiries_checked.store(steady.0, Relaxed);
+    }
+
+    /// Returns true if the next check for expiries is so late that the process may have paused.
+    #[inline]
+    pub(in crate::table) fn is_expiry_check_late(&self, steady: Millis) -> bool {
+        SHORT_PAUSE.contains(&steady.0.saturating_sub(self.expiries_checked.load(Relaxed)))
     }
 }
 
