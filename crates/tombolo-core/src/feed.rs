@@ -5,6 +5,10 @@
 //! published for a key that held nothing. Readers stop seeing an expired value at once, and its
 //! delete is published when the sweep removes the value, or [on time](Feed::tell_expiries).
 
+mod backlog;
+
+pub use backlog::{BacklogReader, ShrinkChange};
+
 use crate::client_lease::LeaseId;
 use crate::entry::Entry;
 use crate::expiries::Expiries;
@@ -16,6 +20,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use backlog::Backlog;
 
 /// Bytes that a change takes in memory besides its key and its value.
 const OVERHEAD: usize = 128;
@@ -28,6 +33,9 @@ const EXPIRED_BYTES: usize = 256 << 10;
 
 /// Bytes of the newest changes that [`Feed::trim`] keeps, so that a watch can still be resumed.
 const TRIMMED_BYTES: usize = 64 << 10;
+
+/// The limit of the [`Backlog`], as a multiple of the limit of the feed.
+const BACKLOG_FACTOR: usize = 16;
 
 /// The kind of a change, as a reader of the key sees it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -88,6 +96,8 @@ struct Open {
     /// The newest changes.
     changes: VecDeque<Arc<KeyChange>>,
     bytes: usize,
+    /// The changes before `changes` that some watchers still need.
+    backlog: Backlog,
     /// The number of the last change.
     head: u64,
     /// The value of `head` at the last call of [`Feed::take_changed`].
@@ -127,14 +137,32 @@ impl Feed {
     ///
     /// If those changes are no longer kept.
     pub fn since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
-        let Open { changes, head, .. } = self.open.as_deref().ok_or(TooOld)?;
-        // Change numbers have no gaps, so the first kept number follows from the last one.
-        let missed = head - changes.len() as u64;
-        debug_assert!(changes.front().is_none_or(|first| first.number == missed + 1));
-        // A number above the head comes from an earlier process, and is meaningless here.
-        let known = number.checked_sub(missed).filter(|_| number <= *head);
-        let skip = known.ok_or(TooOld)? as usize;
-        Ok(changes.iter().skip(skip).take(most).cloned().collect())
+        self.open.as_ref().ok_or(TooOld)?.since(&VecDeque::new(), number, most)
+    }
+
+    /// Keeps the changes after the number `read` for a new reader, also beyond the limit of the
+    /// feed. Such changes pass through `shrink`, which must be the same for all readers.
+    pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
+        let open = self.open.as_mut().expect("a reader has begun to watch");
+        open.backlog.add_reader(read, shrink)
+    }
+
+    /// Frees the changes that were kept for `reader`.
+    pub fn remove_backlog_reader(&mut self, reader: BacklogReader) {
+        self.open.iter_mut().for_each(|open| open.backlog.remove_reader(reader));
+    }
+
+    /// Does the same as [`Feed::since`] for a reader of the backlog, and frees the changes up to
+    /// `number` that were kept for this reader.
+    pub fn since_with_backlog(
+        &mut self,
+        reader: BacklogReader,
+        number: u64,
+        most: usize,
+    ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        let open = self.open.as_mut().ok_or(TooOld)?;
+        open.backlog.advance(reader, number);
+        open.since(open.backlog.changes(), number, most)
     }
 
     /// Makes every watcher start over: all numbers issued so far become [`TooOld`].
@@ -142,6 +170,7 @@ impl Feed {
         let Some(open) = &mut self.open else { return };
         open.changes.clear();
         open.bytes = 0;
+        open.backlog.clear();
         // Even a watcher that has read every change must miss one.
         open.head += 1;
     }
@@ -151,17 +180,17 @@ impl Feed {
     pub fn trim(&mut self, delivered: u64) {
         let Some(open) = &mut self.open else { return };
         while open.bytes > TRIMMED_BYTES
-            && let Some(oldest) = open.changes.front().filter(|it| it.number <= delivered)
+            && open.changes.front().is_some_and(|oldest| oldest.number <= delivered)
         {
-            open.bytes -= size(oldest);
-            open.changes.pop_front();
+            open.drop_oldest(self.limit);
         }
         open.changes.shrink_to_fit();
     }
 
-    /// Returns true if there were changes since the last call.
+    /// Returns true if there were changes since the last call. Call this at the end of each step.
     pub fn take_changed(&mut self) -> bool {
         let Some(open) = &mut self.open else { return false };
+        open.backlog.end_step();
         core::mem::replace(&mut open.taken, open.head) != open.head
     }
 
@@ -187,8 +216,8 @@ impl Feed {
             if is_bracket {
                 self.follow_bracket(after, replica);
             }
-            if self.next_expiry().is_some_and(|at| at <= replica.time()) {
-                self.publish_overtaken(key, before, replica.time(), replica);
+            if self.next_expiry().is_some_and(|at| at <= replica.change_time()) {
+                self.publish_overtaken(key, before, replica.change_time(), replica);
                 self.publish_string_beside(key, after, replica);
             }
             let is_told = |it: &Entry| replica.hides(it.as_ref().owner()) || after.contains(it);
@@ -244,6 +273,9 @@ impl Feed {
     }
 
     fn publish_expired<S: Store>(&mut self, replica: &Replica<S>) -> bool {
+        if replica.defers_expiries() {
+            return false;
+        }
         let mut bytes = 0;
         for _ in 0..EXPIRIES {
             if let Some(hash) = self.expiries().and_then(|all| all.next_hash(replica.time())) {
@@ -264,7 +296,7 @@ impl Feed {
     /// Keeps the announcements that the bracket `holds` now, or uses them at its delete.
     fn follow_bracket<S: Store>(&mut self, holds: &[Entry], replica: &Replica<S>) {
         let Some(piece) = holds.last().and_then(|it| it.value.as_deref()) else {
-            return self.announce_fields_ahead(replica.time(), replica);
+            return self.announce_fields_ahead(replica.change_time(), replica);
         };
         if let Some(open) = &mut self.open
             && open.expiries.as_ref().is_some_and(Expiries::has_fields)
@@ -303,7 +335,7 @@ impl Feed {
             && let Some(key) = replica.store().gaining(part, value).filter(|key| *key != part)
         {
             // An increment that arrives late was made while the string was there.
-            let written = stamp.millis().min(replica.time());
+            let written = stamp.millis().min(replica.change_time());
             self.publish_overtaken(key, &replica.values(key), written, replica);
         }
     }
@@ -360,7 +392,7 @@ impl Feed {
                 expiries.count_as_told(at, key);
             }
             // Each field of a batch would be announced alone, before the next one arrives.
-            if !is_in_bracket && at <= replica.time() {
+            if !is_in_bracket && at <= replica.change_time() {
                 expiries.unlist_field(&(at, key.into()));
             }
         }
@@ -442,13 +474,36 @@ impl Feed {
         // Keep the last change even if it is larger than the limit: a watcher must be able to read
         // it.
         while open.bytes > self.limit && open.changes.len() > 1 {
-            let oldest = open.changes.pop_front();
-            open.bytes -= oldest.map_or(0, |change| size(&change));
+            open.drop_oldest(self.limit);
         }
     }
 }
 
 impl Open {
+    /// Returns at most `most` changes after `number`. `older` are the changes before `changes`.
+    fn since(
+        &self,
+        older: &VecDeque<Arc<KeyChange>>,
+        number: u64,
+        most: usize,
+    ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        let kept = older.iter().chain(&self.changes);
+        // Change numbers have no gaps, so the first kept number follows from the last one.
+        let missed = self.head - (older.len() + self.changes.len()) as u64;
+        debug_assert!(kept.clone().next().is_none_or(|first| first.number == missed + 1));
+        // A number above the head comes from an earlier process, and is meaningless here.
+        let known = number.checked_sub(missed).filter(|_| number <= self.head);
+        let skip = known.ok_or(TooOld)? as usize;
+        Ok(kept.skip(skip).take(most).cloned().collect())
+    }
+
+    /// Passes the oldest change to the backlog. `limit` is the limit of the feed.
+    fn drop_oldest(&mut self, limit: usize) {
+        let Some(oldest) = self.changes.pop_front() else { return };
+        self.bytes -= size(&oldest);
+        self.backlog.offer(oldest, limit * BACKLOG_FACTOR);
+    }
+
     /// Scans one step of the store, starting at `from`, for records of owners that went up or down.
     fn find_due<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) {
         // Only keys are collected here. Their values are read when the change is published, and may
@@ -520,7 +575,7 @@ fn standing<S: Store>(
 
 /// The values of a key that readers may see.
 fn shown<'e, S: Store>(held: &'e [Entry], replica: &Replica<S>) -> Vec<&'e Entry> {
-    held.iter().filter(|entry| replica.shows(&entry.as_ref(), replica.time())).collect()
+    held.iter().filter(|entry| replica.shows(&entry.as_ref(), replica.change_time())).collect()
 }
 
 fn differ(values: &[&Entry]) -> bool {

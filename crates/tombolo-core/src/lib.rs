@@ -63,7 +63,7 @@ pub use entry::{
     Change, Entry, EntryRef, MAX_RECORD, Mark, Original, Rank, Recency, fingerprint_of,
 };
 pub use error::{AdminError, DeclarationMismatch, DeclareError};
-pub use feed::{ChangeKind, KeyChange, TooOld};
+pub use feed::{BacklogReader, ChangeKind, KeyChange, ShrinkChange, TooOld};
 pub use id::{Incarnation, NodeId, TableId};
 
 pub use lease::{Duty, Relay, Served};

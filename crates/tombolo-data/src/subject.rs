@@ -3,7 +3,12 @@
 use crate::encoding::stream::{Run, Section, decode};
 use crate::encoding::{CollectionType, Lifetime, Merged, PartKey, Place, Role, StreamId};
 use crate::time::moment;
+use std::sync::Arc;
 use std::time::SystemTime;
+use tombolo_core::KeyChange;
+
+/// Bytes of a member's name that [`Subject::strip_payload`] keeps.
+const KEPT_NAME: usize = 64;
 
 /// The key that a stored record belongs to, and the part of its value that the record holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -144,6 +149,29 @@ impl<'a> Subject<'a> {
     pub fn was_pushed_right(self) -> Option<bool> {
         let Aspect::Member(CollectionType::List, name) = self.aspect else { return None };
         Place::was_pushed_right(name)
+    }
+
+    /// Removes from a change what a client has stored: the value, and the end of a long field or
+    /// member. The key and the kind of the change stay, and so do the small values that describe a
+    /// change, such as announcements, increments and expiries.
+    pub fn strip_payload(change: &mut KeyChange) {
+        use CollectionType::{Hash, Set, SortedSet};
+        let subject = Subject::of(&change.key);
+        let is_payload = match subject.aspect {
+            // The record with the announcements of a transaction has a reserved key.
+            Aspect::String => !Subject::is_reserved(subject.key),
+            Aspect::Member(..) => subject.stream_part() != Some(StreamPart::Run),
+            Aspect::Lifetime | Aspect::Cleared | Aspect::Increments(..) => false,
+        };
+        if is_payload {
+            change.value = Arc::default();
+        }
+        if let Aspect::Member(of @ (Hash | Set | SortedSet), name) = subject.aspect
+            && name.len() > KEPT_NAME
+        {
+            let record = PartKey::member(of, subject.key, &name[..KEPT_NAME]).to_bytes();
+            change.key = record.into();
+        }
     }
 
     /// Merges concurrent values of a collection's record, the newest last. `None` for a string,

@@ -4,7 +4,7 @@ use super::Table;
 use crate::budgets::{Budget, Overruns};
 use crate::clock::{Origins, VersionVector};
 use crate::entry::Entry;
-use crate::feed::{KeyChange, TooOld};
+use crate::feed::{BacklogReader, KeyChange, ShrinkChange, TooOld};
 use crate::id::Incarnation;
 use crate::replica::Reclaimed;
 use crate::store::Store;
@@ -163,6 +163,33 @@ impl<S: Store> Table<S> {
     /// start from the table's current content.
     pub fn changes_since(&self, number: u64, most: usize) -> Result<Vec<Arc<KeyChange>>, TooOld> {
         self.content.feed().since(number, most)
+    }
+
+    /// Keeps the changes after the number `read` for a watcher that needs no values, until it has
+    /// read them. Changes that no longer fit into the feed pass through `shrink`, which must be the
+    /// same for all readers. Call [`Table::watch`] first.
+    pub fn add_backlog_reader(&mut self, read: u64, shrink: ShrinkChange) -> BacklogReader {
+        self.content.feed_mut().add_backlog_reader(read, shrink)
+    }
+
+    /// Frees the changes that were kept for `reader`.
+    pub fn remove_backlog_reader(&mut self, reader: BacklogReader) {
+        self.content.feed_mut().remove_backlog_reader(reader);
+    }
+
+    /// Does the same as [`Table::changes_since`] for `reader`, which has read up to `number`.
+    ///
+    /// # Errors
+    ///
+    /// If the reader is behind by more than 16 times [`feed_bytes`](super::Limits::feed_bytes) of
+    /// shrunk changes, not counting the largest step between two calls of [`Table::take_changed`].
+    pub fn changes_with_backlog(
+        &mut self,
+        reader: BacklogReader,
+        number: u64,
+        most: usize,
+    ) -> Result<Vec<Arc<KeyChange>>, TooOld> {
+        self.content.feed_mut().since_with_backlog(reader, number, most)
     }
 
     /// Frees the memory of old changes, once every watcher has received the changes up to the

@@ -2,7 +2,7 @@
 
 use crate::replica::setup::Setup;
 use crate::replica::{ORIGINS, Replica};
-use tombolo_core::{Change, ChangeKind, Limits, Millis, TooOld};
+use tombolo_core::{Change, ChangeKind, Limits, Millis, Sweep, TooOld};
 
 const NOW: Millis = Millis(1_000);
 
@@ -205,4 +205,94 @@ fn trimming_keeps_undelivered_changes_and_the_newest_small_ones() {
     here.table.trim_changes(head + 2);
     assert_eq!(here.table.changes_since(head, 1), Err(TooOld));
     assert_eq!(told(&here, head + 1).len(), 1);
+}
+
+fn expiring(value: &[u8], millis: u64) -> Change<'_> {
+    Change::Put { value, expires: Some(NOW.plus(millis)), owner: None }
+}
+
+/// Lets a replica wake from a pause at the time `now`, before it has read its links.
+fn wake(replica: &mut Replica, now: Millis) {
+    replica.table.defer_expiries(true);
+    replica.table.tell_expiries(now, BRACKET);
+    while replica.table.sweep(now, Sweep::All) {}
+}
+
+fn end_deferral(replica: &mut Replica, now: Millis) {
+    replica.table.defer_expiries(false);
+    while replica.table.tell_expiries(now, BRACKET) {}
+    while replica.table.sweep(now, Sweep::All) {}
+}
+
+#[test]
+fn after_a_pause_only_the_values_that_were_not_renewed_in_time_expire() {
+    use ChangeKind::{Delete, Insert, Update};
+    for setup in [Setup::last_writer_wins(), Setup::siblings()] {
+        let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &setup));
+        here.table.watch();
+        here.table.tell_expiries(NOW, BRACKET);
+        for key in ["renewed", "rewritten", "abandoned"].map(str::as_bytes) {
+            here.take_in(&there.write(NOW, key, expiring(key, 100)).unwrap());
+        }
+        let head = here.table.watch();
+        let woken = NOW.plus(9_000);
+        wake(&mut here, woken);
+        here.take_in(&there.write(NOW.plus(90), b"renewed", expiring(b"1", 200)).unwrap());
+        here.take_in(&there.write(NOW.plus(150), b"rewritten", put(b"new")).unwrap());
+        here.take_in(&there.write(NOW.plus(190), b"renewed", expiring(b"2", 99_000)).unwrap());
+        end_deferral(&mut here, woken);
+        let expected = [
+            (Update, "1"),
+            (Delete, "rewritten"),
+            (Insert, "new"),
+            (Update, "2"),
+            (Delete, "abandoned"),
+        ];
+        assert_eq!(told(&here, head), expected.map(|(kind, it)| (kind, it.into())), "{setup:?}");
+    }
+}
+
+#[test]
+fn after_a_pause_a_write_that_overtakes_a_renewal_proves_no_expiry() {
+    let [mut here, mut there, _] = ORIGINS.map(|id| Replica::new(id, &Setup::last_writer_wins()));
+    here.table.watch();
+    here.table.tell_expiries(NOW, BRACKET);
+    here.take_in(&there.write(NOW, b"k", expiring(b"old", 100)).unwrap());
+    let head = here.table.watch();
+    wake(&mut here, NOW.plus(300));
+    there.write(NOW.plus(90), b"k", expiring(b"missed", 200));
+    here.take_in(&there.write(NOW.plus(190), b"k", expiring(b"new", 9_000)).unwrap());
+    end_deferral(&mut here, NOW.plus(300));
+    assert_eq!(told(&here, head), [(ChangeKind::Update, b"new".to_vec())]);
+}
+
+#[test]
+fn a_backlog_keeps_large_values_and_one_large_step_but_has_a_limit() {
+    let mut here = Replica::new(ORIGINS[0], &Setup::siblings());
+    let limit = Limits::default().feed_bytes;
+    let head = here.table.watch();
+    let reader = here.table.add_backlog_reader(head, |change| change.value = Default::default());
+    let unread = |here: &mut Replica, read| {
+        here.table.changes_with_backlog(reader, read, usize::MAX).map(|changes| changes.len())
+    };
+    // Values do not count.
+    let large = vec![0; limit];
+    for _ in 0..20 {
+        here.write(NOW, b"k", put(&large));
+        here.table.take_changed();
+    }
+    assert_eq!(here.table.changes_since(head, 1), Err(TooOld), "other watchers need values");
+    assert_eq!(unread(&mut here, head), Ok(20));
+    // Keys count, except those of one step.
+    (0..20).for_each(|_| _ = here.write(NOW, &large, put(b"v")));
+    here.table.take_changed();
+    here.write(NOW, b"k", put(b"v"));
+    assert_eq!(unread(&mut here, head), Ok(41));
+    assert_eq!(unread(&mut here, head + 41), Ok(0));
+    assert_eq!(unread(&mut here, head), Err(TooOld), "what was read is freed");
+    for _ in 0..20 {
+        here.write(NOW, &large, put(b"v"));
+        here.table.take_changed();
+    }
+    assert_eq!(unread(&mut here, head + 41), Err(TooOld));
 }
