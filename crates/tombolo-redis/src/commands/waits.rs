@@ -55,7 +55,7 @@ fn for_element(keys: Range<usize>, seconds: &[u8]) -> Result<Option<Wait<'static
         keys,
         timeout,
         line: Some(&[]),
-        takes_over: false,
+        claim: None,
         may_succeed: has_elements,
         pin: None,
     }))

@@ -90,13 +90,23 @@ pub struct Wait<'a> {
     /// Name of the line of the clients that compete for the same elements, and so are served in
     /// turn. `None` if the command takes nothing away from others.
     pub line: Option<&'a [u8]>,
-    /// True if the command can also take what another of its line has got, so that every arrival
-    /// must wake it.
-    pub takes_over: bool,
+    /// `Some` if the command also takes the entries that others have left idle.
+    pub claim: Option<ClaimWait>,
     /// Returns true if this copy of the table is worth another attempt. It gets `keys`.
     pub may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     /// Returns the command for all further attempts, if its words refer to the present state.
     pub pin: Option<fn(&mut Transaction<'_>, Args<'_>) -> Command>,
+}
+
+/// The wait of `XREADGROUP` with `CLAIM` for a pending entry to become idle.
+#[derive(Clone, Copy)]
+pub struct ClaimWait {
+    /// Milliseconds after its last delivery from which an entry may be claimed.
+    pub min_idle: u64,
+    /// Returns the earliest cluster time at which the command can claim an entry that this copy of
+    /// the table has, in milliseconds since the Unix epoch. `None` if no entry is pending. Looks at
+    /// all pending entries of the group.
+    pub next_idle: fn(&mut Transaction<'_>, Args<'_>) -> Option<u64>,
 }
 
 /// The place where a command has to run, given its arguments.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, server, strict_trio, trio, until};
+use crate::support::{Client, Server, pair, server, strict_trio, trio, until};
 
 fn in_both_kinds(test: impl Fn(&[Server; 3])) {
     let dir = tempfile::tempdir().unwrap();
@@ -508,5 +508,83 @@ fn a_read_of_a_missing_key_is_told_on_every_node() {
         for key in ["b", "c", "d", "e"] {
             assert_eq!(subscriber.reply()[2], key);
         }
+    });
+}
+
+#[test]
+fn large_values_and_transactions_cost_subscribers_and_caches_nothing() {
+    let servers = pair();
+    let mut writer = servers[0].connect();
+    writer.ask("config set notify-keyspace-events Eg", "+OK|");
+    writer.ask("mset cached 1 last 1", "+OK|");
+    let mut listeners = [0, 1].map(|node| {
+        let mut client = servers[node].connect();
+        until("the node has the setting", || {
+            client.call("config get notify-keyspace-events")[1] != ""
+        });
+        client.call("hello 3");
+        client.ask("client tracking on", "+OK|");
+        client.call("mget cached last");
+        client.call("subscribe __keyevent@0__:del");
+        client
+    });
+    let large = vec![b'x'; 5 << 20];
+    writer.ask("setbit bitmap 40000000 1", ":0|");
+    writer.command(&[b"sadd", b"set", &large]);
+    assert_eq!(writer.reply(), 1);
+    let keys: Vec<_> = (0..5_000).map(|key| format!("{key:01000}")).collect();
+    let pairs = keys.iter().flat_map(|key| [key.as_bytes(), b"v"]);
+    writer.command(&[&b"mset"[..]].into_iter().chain(pairs).collect::<Vec<_>>());
+    writer.expect("+OK\r\n");
+    writer.ask("del bitmap", ":1|");
+    for listener in &mut listeners {
+        assert_eq!(listener.reply(), json!(["message", "__keyevent@0__:del", "bitmap"]));
+    }
+    writer.ask("set last 2", "+OK|");
+    for listener in &mut listeners {
+        assert_eq!(listener.reply(), json!(["invalidate", ["last"]]), "and no flush before it");
+    }
+}
+
+#[test]
+fn consumers_that_claim_make_no_attempts_for_the_entries_of_others() {
+    let (server, mut client) = server();
+    client.ask("xgroup create s g 0 mkstream", "+OK|");
+    let mut consumers: Vec<_> = (0..5)
+        .map(|n| format!("xreadgroup group g c{n} block 0 claim {} streams s >", 600_000 - n))
+        .map(|line| blocked(&server, &line))
+        .collect();
+    // Each attempt of a consumer updates its `seen-time`.
+    let seen_times = |client: &mut Client| {
+        let text = client.call("xinfo stream s full").to_string();
+        let times = text.split("seen-time").skip(2).map(|rest| rest[..15].to_owned());
+        times.collect::<Vec<_>>()
+    };
+    let before = seen_times(&mut client);
+    assert_eq!(before.len(), 4, "all consumers but the first");
+    client.call("xadd s 1 f v");
+    assert_eq!(consumers[0].reply()[0][1][0][0], "1-0");
+    thread::sleep(Duration::from_millis(100));
+    assert_eq!(seen_times(&mut client), before);
+}
+
+#[test]
+fn each_idle_entry_is_claimed_by_one_waiting_consumer() {
+    in_both_kinds(|servers| {
+        let mut client = servers[0].connect();
+        client.ask("xgroup create s g 0 mkstream", "+OK|");
+        (1..=3).for_each(|id| _ = client.call(&format!("xadd s {id} f v")));
+        client.call("xreadgroup group g crashed streams s >");
+        client.call("xclaim s g crashed 0 1 idle 999000 justid");
+        client.ask("xdel s 1", ":1|");
+        let claim = |idle| format!("xreadgroup group g c count 1 block 0 claim {idle} streams s >");
+        let mut patient = blocked(&servers[1], &claim(900_000));
+        let mut others = [1, 1].map(|node| blocked(&servers[node], &claim(600_000)));
+        // A deleted entry is never claimed. The two others become idle in a moment.
+        client.call("xclaim s g crashed 0 2 3 idle 599800 justid");
+        let ids = others.each_mut().map(|consumer| consumer.reply()[0][1][0][0].clone());
+        assert_eq!(ids, ["2-0", "3-0"]);
+        client.ask("xnack s g fail ids 1 3-0", ":1|");
+        assert_eq!(patient.reply()[0][1][0][0], "3-0");
     });
 }

@@ -74,6 +74,27 @@ impl KeyWatch {
         self.rank = Some(rank);
     }
 
+    /// Chooses a second line of this `name`, for clients that wait until an element has been idle
+    /// for `min_idle` milliseconds. Call this instead of [`KeyWatch::in_line`]. The watch with the
+    /// lowest `min_idle` is the first, and is also woken when others take an element.
+    #[must_use]
+    pub fn in_idle_line(mut self, name: &[u8], min_idle: u64) -> KeyWatch {
+        assert!(self.place.is_none(), "the watch is in a line already");
+        self.line = !line_of(name);
+        self.rank = Some(min_idle);
+        self
+    }
+
+    /// Joins the lines, unless the watch has waited already. Returns true if it is the first in the
+    /// line of at least one key.
+    pub fn is_first(&mut self) -> bool {
+        let place = self.place.take().unwrap_or_else(|| self.join());
+        let place = &*self.place.insert(place);
+        self.table.watching(|_, lines| {
+            self.watched.keys().any(|key| lines.is_first(key, self.line, place))
+        })
+    }
+
     /// Returns true if this node knows that one of the keys has changed or expired.
     pub fn has_changed(&self) -> bool {
         self.condition().is_none()

@@ -10,7 +10,7 @@ use super::ids::{
 use crate::{
     commands::{arguments::parse_integer, deadline::millis, waits::Popped},
     protocol::{Args, Command, Failure, Protocol, Reply, parse_i64},
-    spec::{Executed, Wait},
+    spec::{ClaimWait, Executed, Wait},
 };
 
 /// The longest timeout in milliseconds. Redis adds it to the time, in an `i64`.
@@ -268,7 +268,7 @@ pub(super) fn wait(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
         // As in Redis, a timeout of 0 means waiting for ever.
         timeout: (millis > 0).then(|| Duration::from_millis(millis)),
         line: reader.map(|[group, _]| group),
-        takes_over: idle.is_some(),
+        claim: idle.map(|min_idle| ClaimWait { min_idle, next_idle }),
         may_succeed: if reader.is_some() { may_deliver } else { has_entries },
         pin: if reader.is_some() { None } else { Some(pin) },
     }))
@@ -301,16 +301,32 @@ fn has_entries(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> 
     })
 }
 
-/// True if XREADGROUP has an entry to deliver, or has lost a group and so has to fail. With CLAIM,
-/// each pending entry counts: only the leader's clock tells when it is idle.
+/// True if XREADGROUP has a new entry to deliver, or has lost a group and so has to fail.
 fn may_deliver(at: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
-    let Ok(Options { reader: Some([name, _]), idle, .. }) = Options::parse(args) else {
-        return true;
-    };
+    let Ok(Options { reader: Some([name, _]), .. }) = Options::parse(args) else { return true };
     places(args, keys).any(|(key, _)| {
         let Some(stream) = whole(at, key) else { return true };
-        stream.group(name).is_none_or(|group| {
-            group.next_id().is_some() || idle.is_some() && group.pending_count() > 0
-        })
+        stream.group(name).is_none_or(|group| group.next_id().is_some())
     })
+}
+
+/// Implements [`ClaimWait::next_idle`].
+fn next_idle(at: &mut Transaction<'_>, args: Args<'_>) -> Option<u64> {
+    let options = Options::parse(args).ok()?;
+    let [name, _] = options.reader?;
+    let min_idle = options.idle?;
+    let mut earliest: Option<u64> = None;
+    for (key, _) in places(args, options.keys) {
+        let Some(stream) = whole(at, key) else { continue };
+        let Some(group) = stream.group(name) else { continue };
+        for pending in group.pending(StreamId::MIN..=StreamId::MAX) {
+            let is_released = pending.is_released();
+            let idle_at = if is_released { 0 } else { pending.delivered.saturating_add(min_idle) };
+            // A deleted entry stays pending, but CLAIM never delivers it.
+            if earliest.is_none_or(|known| idle_at < known) && stream.get(pending.id).is_some() {
+                earliest = Some(idle_at);
+            }
+        }
+    }
+    earliest
 }

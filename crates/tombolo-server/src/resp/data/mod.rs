@@ -6,11 +6,12 @@
 //! - Both have a short allowance of work. A command that uses it up is undone, and runs again as a
 //!   call, on a thread of its own (`long`). One that only reads stays on this node.
 //! - A blocking command takes the way of a write again whenever one of its keys gains an element
-//!   (`pop`).
+//!   (`pop`), or a pending entry that it may claim becomes idle (`claim`).
 //! - MOVE and COPY to another database are several such steps (`transfer`).
 
 mod behind;
 mod calls;
+mod claim;
 mod declared;
 mod flush;
 mod here;

@@ -13,6 +13,7 @@ use tombolo_redis::Ticket;
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::Wait;
 
+use super::claim::ClaimTimer;
 use super::place::Place;
 use crate::resp::clients::registry::Unblock;
 use crate::resp::failure::{dropped, of_call};
@@ -29,6 +30,8 @@ pub(crate) struct Pop {
     keys: Range<usize>,
     may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     watch: KeyWatch,
+    /// `Some` if the command also claims idle entries.
+    claim: Option<ClaimTimer>,
     /// The name of the line at each key, if the command competes with others.
     line: Option<Vec<u8>>,
     /// The place in the leader's lines, between two attempts.
@@ -45,11 +48,14 @@ impl Pop {
         wait: Wait<'_>,
         args: Args<'_>,
     ) -> Result<Pop, Failure> {
-        session.hold(3 * args.size() + PLACE * wait.keys.len())?;
+        let watches = 1 + usize::from(wait.claim.is_some());
+        session.hold(watches * (3 * args.size() + PLACE * wait.keys.len()))?;
         session.ticket = wait.line.map(|_| session.new_ticket());
         let table = session.table.clone();
-        let watch = table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
-        let watch = watch.in_line(wait.line.filter(|_| !wait.takes_over));
+        let watch_keys = || table.watch_keys(wait.keys.clone().map(|at| args.at(at)));
+        let watch = watch_keys().in_line(wait.line);
+        let claim = wait.claim.zip(wait.line);
+        let claim = claim.map(|(claim, group)| ClaimTimer::new(claim, group, watch_keys()));
         let command = match wait.pin {
             Some(pin) => table.look(|at| pin(at, args)),
             None => args.from(0).collect(),
@@ -60,6 +66,7 @@ impl Pop {
             keys: wait.keys,
             may_succeed: wait.may_succeed,
             watch,
+            claim,
             line: wait.line.map(<[u8]>::to_vec),
             place: None,
             deadline: wait.timeout.map(|timeout| Instant::now() + timeout),
@@ -94,7 +101,7 @@ impl Pop {
                 None => pending().await,
             }
         };
-        let Pop { table, command, keys, may_succeed, watch, line, place, .. } = self;
+        let Pop { table, command, keys, may_succeed, watch, claim, line, place, .. } = self;
         let kept = async {
             let Some((place, line)) = place.as_ref().zip(line.as_ref()) else {
                 return pending().await;
@@ -102,6 +109,12 @@ impl Pop {
             place
                 .keep(|| keys.clone().map(|at| command.args().at(at).to_vec()).collect(), line)
                 .await
+        };
+        let is_idle = async {
+            match claim {
+                Some(claim) => claim.due(table, command.args()).await,
+                None => pending().await,
+            }
         };
         let may_succeed = || table.look(|at| may_succeed(at, command.args(), keys.clone()));
         let arrived = async {
@@ -134,6 +147,7 @@ impl Pop {
             // The timeout comes first, so that elements which others take cannot put it off.
             () = over => Ok(false),
             arrived = arrived => arrived.map(|()| true),
+            () = is_idle => Ok(true),
             never = kept => match never {},
             // Elements may arrive on the other nodes, so the client must go there.
             outage = table.next_outage() => Err(of_call(outage, Duration::ZERO)),

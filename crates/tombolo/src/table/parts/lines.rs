@@ -46,6 +46,12 @@ impl Lines {
         }
     }
 
+    /// Returns true if `client` is the first in the line `number` of `key`.
+    pub(crate) fn is_first(&self, key: &[u8], number: u64, client: &Arc<Notify>) -> bool {
+        let first = self.0.get(key).and_then(|lines| lines.get(&number)?.front());
+        first.is_some_and(|(_, first)| Arc::ptr_eq(first, client))
+    }
+
     /// Wakes the first client of each line of this key. Without an arrival, only if it has a rank:
     /// a client of another node may have been before it.
     pub(crate) fn wake(&self, key: &[u8], is_arrival: bool) {
