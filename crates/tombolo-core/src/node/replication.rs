@@ -3,6 +3,7 @@
 mod first;
 mod room;
 mod sites;
+mod turns;
 
 pub(super) use room::Admission;
 
@@ -21,6 +22,7 @@ use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Index;
+use turns::SyncTurns;
 
 /// The result of one step of the responses to a peer.
 #[derive(PartialEq, Debug)]
@@ -37,10 +39,13 @@ pub enum Answer {
 #[derive(Default, Debug)]
 pub(super) struct Replication {
     tables: BTreeMap<TableId, Replicated>,
-    /// The responses that are being sent. The first of each peer is worked on next.
+    /// The responses that are being sent.
     answering: BTreeSet<(Incarnation, TableId)>,
+    /// For each peer, the order in which its responses are worked on.
+    answer_turns: BTreeMap<Incarnation, SyncTurns>,
     /// The responses that have arrived, and whose end is being applied.
     finishing: BTreeSet<(Incarnation, TableId)>,
+    finish_turns: SyncTurns,
     /// The tables that have the content of a snapshot, and were not synced yet.
     restored: BTreeSet<TableId>,
     /// True if any table came from a snapshot.
@@ -260,6 +265,7 @@ impl Replication {
     /// Ends the running syncs with a peer whose link is gone.
     pub(super) fn end_syncs(&mut self, peer: Incarnation) {
         self.answering.retain(|(to, _)| *to != peer);
+        self.answer_turns.remove(&peer);
         self.finishing.retain(|(from, _)| *from != peer);
     }
 
@@ -432,15 +438,24 @@ impl Replication {
         !self.answering.is_empty() || !self.finishing.is_empty()
     }
 
-    /// The table whose response to `to` is to be worked on next.
-    pub(super) fn next_answer(&self, to: Incarnation) -> Option<TableId> {
-        let mut tables = self.answering.range((to, TableId(0))..=(to, TableId(u64::MAX)));
-        tables.next().map(|(_, table)| *table)
+    /// Returns true if a response to `to` is being sent.
+    pub(super) fn is_answering(&self, to: Incarnation) -> bool {
+        self.answering.range((to, TableId(0))..=(to, TableId(u64::MAX))).next().is_some()
     }
 
-    /// Does a bounded step of the responses to `to`.
-    pub(super) fn answer_step(&mut self, cx: &Context<impl Tables>, to: Incarnation) -> Answer {
-        let Some(table) = self.next_answer(to) else { return Answer::Idle };
+    /// Does a bounded step of one response to `to`. The tables that have room take turns.
+    pub(super) fn answer_step(
+        &mut self,
+        cx: &Context<impl Tables>,
+        to: Incarnation,
+        has_room: impl Fn(TableId) -> bool,
+    ) -> Answer {
+        if !self.is_answering(to) {
+            return Answer::Idle;
+        }
+        let turns = self.answer_turns.entry(to).or_default();
+        let next = turns.next(&self.answering, to..=to, has_room);
+        let Some((_, table)) = next else { return Answer::Idle };
         match cx.catalog.with(table, |machine| machine.answer_step(to)) {
             Answered::Nothing => {
                 self.answering.remove(&(to, table));
@@ -456,7 +471,8 @@ impl Replication {
         &mut self,
         cx: &Context<impl Tables>,
     ) -> Option<(Incarnation, TableId, Finished)> {
-        let (peer, table) = *self.finishing.first()?;
+        let peers = Incarnation(0)..=Incarnation(u64::MAX);
+        let (peer, table) = self.finish_turns.next(&self.finishing, peers, |_| true)?;
         let finished = cx.catalog.with(table, |machine| machine.finish_step(peer));
         // `Walked` and `Exclusive` are intermediate steps. After `Waits`, a tick resumes.
         if !matches!(finished, Finished::Walked | Finished::Exclusive(_)) {

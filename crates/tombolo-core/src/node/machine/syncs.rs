@@ -21,13 +21,23 @@ impl<T: Tables> Node<T> {
 
     /// The peers that are waiting for a sync response, or for the rest of one.
     pub fn asking_peers(&self) -> BTreeSet<Incarnation> {
-        self.cx.links.peers().filter(|peer| self.replication.next_answer(*peer).is_some()).collect()
+        self.cx.links.peers().filter(|peer| self.replication.is_answering(*peer)).collect()
     }
 
     /// Does a bounded step of the responses to `to`. The driver calls this when there is room to
     /// send.
     pub fn answer_some(&mut self, to: Incarnation) -> Answer {
-        self.replication.answer_step(&self.cx, to)
+        self.answer_some_of(to, |_| true)
+    }
+
+    /// Does the same, but only for a table that `has_room` on the link. Returns [`Answer::Idle`] if
+    /// there is no such table.
+    pub fn answer_some_of(
+        &mut self,
+        to: Incarnation,
+        has_room: impl Fn(TableId) -> bool,
+    ) -> Answer {
+        self.replication.answer_step(&self.cx, to, has_room)
     }
 
     /// Does a bounded step of the syncs whose responses are complete. `None` when no work is left.
