@@ -1,15 +1,16 @@
 //! All messages between nodes.
 //!
-//! A link between two nodes has two lanes, each of them first-in first-out, with no order between
-//! the lanes. The *data* lane carries [`Message::Dropped`], [`Message::Declare`],
-//! [`Message::Join`], [`Message::Attach`], ops, [`Message::Ack`], [`Message::Sync`],
-//! [`Message::Apart`], [`Message::Atomic`] and [`Message::Released`]; the *control* lane carries
-//! what must not wait behind them: [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`],
-//! [`Message::AskClock`] and [`Message::Clock`].
+//! A link between two nodes has two lanes, with no order between the lanes. The *data* lane carries
+//! [`Message::Dropped`], [`Message::Declare`], [`Message::Join`], [`Message::Attach`], ops,
+//! [`Message::Ack`], [`Message::Sync`], [`Message::Apart`], [`Message::Atomic`] and
+//! [`Message::Released`]; the *control* lane carries what must not wait behind them:
+//! [`Message::Members`], [`Message::Report`], [`SyncBody::Offer`], [`Message::AskClock`] and
+//! [`Message::Clock`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
-//! after the writes that its asker made before, and a reply after the op; everything else overtakes
-//! ops that wait.
+//! after the writes that its asker made before, and a reply after the op. The chunks and the end of
+//! a sync follow the earlier ops of their table, and later ops and messages may overtake them. All
+//! other messages keep their order, and overtake ops that wait. Tables have no order among them.
 //!
 //! When two nodes link, each declares its tables. A node that receives a matching declaration
 //! attaches the table: it announces where its new ops start, sends those ops on the link, and

@@ -47,6 +47,13 @@ pub trait Socket: Debug + Send + Sync {
     /// nothing. `None` stands for the system's default of many minutes.
     fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()>;
 
+    /// Makes writes fail with `WouldBlock` while about this many `bytes` wait to be sent, as
+    /// `TCP_NOTSENT_LOWAT` does. Bytes that are on their way do not count, so a long path still
+    /// gets its full bandwidth. A platform without such a limit does nothing.
+    fn limit_unsent(&self, _bytes: u32) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns the address of this end.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 

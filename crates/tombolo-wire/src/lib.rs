@@ -44,6 +44,7 @@ mod batch;
 mod declaration;
 mod dump;
 mod error;
+mod fragment;
 mod frame;
 pub mod hello;
 mod message;
@@ -62,6 +63,7 @@ pub use batch::Ops;
 pub use declaration::{BackupTable, decode_backup_declaration, encode_backup_declaration};
 pub use dump::{DumpAsk, DumpPage, DumpPart, DumpRecord, encode_dump_ask, encode_dump_part};
 pub use error::{DecodeError, Problem};
+pub use fragment::Fragment;
 pub use frame::{
     FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME, MAX_RECORD, split,
 };

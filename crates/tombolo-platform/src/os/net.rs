@@ -125,6 +125,11 @@ impl Socket for OsSocket {
         SockRef::from(&self.0).set_tcp_user_timeout(timeout)
     }
 
+    #[cfg(target_os = "linux")]
+    fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
+        SockRef::from(&self.0).set_tcp_notsent_lowat(bytes)
+    }
+
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }

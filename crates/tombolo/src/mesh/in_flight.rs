@@ -32,6 +32,14 @@ const GROWTH: u64 = 16 * 1024;
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6;
 
+/// Returns the bytes for which a piece of this `length` counts in the window, on both nodes.
+///
+/// A piece with one large value counts for less than its length. It is sent in fragments, so it
+/// delays no other table, and it must leave room in the window for the syncs of those tables.
+pub(crate) fn weight_of_piece(length: usize) -> u64 {
+    (length as u64).min(LEAST / 2)
+}
+
 /// Window of the pieces on their way to one peer.
 pub(crate) struct InFlight {
     flow: Mutex<Flow>,

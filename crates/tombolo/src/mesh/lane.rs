@@ -1,27 +1,32 @@
 //! Writing side of one TCP connection of a link: a bounded queue, emptied by writes that never
 //! block.
+//!
+//! The [`SendQueue`] decides which table's bytes leave next. Once bytes have left that queue,
+//! nothing can overtake them. Linux lets a socket take 4 MB, which is 1.6 s on a link of 20 Mbit/s.
+//! So the data connection keeps both stages behind the queue short: the socket takes only
+//! [`MAX_UNSENT`] bytes beyond those on their way, and a flush takes only one [`BatchSize`].
 
 use crate::mesh::noise::MAX_CLEAR;
 use crate::mesh::packets::{Packet, Packets};
 use crate::mesh::security::Sealer;
+use crate::mesh::send_queue::{FlowId, MIN_TURN, OPS_LIMIT, SendQueue, Tally};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use tombolo_core::TableId;
 use tombolo_platform::net::Stream;
 
-/// Largest number of bytes of ops that wait for a peer, besides [`Queue::allowance`]. If there are
-/// more, all are dropped, and a sync makes up for them (rule 13).
-pub(crate) const QUEUE_LIMIT: usize = 8 * 1024 * 1024;
+/// Bytes that may wait in the socket of the data connection, besides those on their way.
+const MAX_UNSENT: u32 = 64 * 1024;
 
-/// Largest number of bytes of messages that wait for a peer. A well-behaved peer stays far below
-/// this limit.
-const MESSAGE_LIMIT: usize = 128 * 1024 * 1024;
+/// Largest [`BatchSize`] in bytes.
+const MAX_BATCH: usize = 256 * 1024;
 
-/// Queue size in bytes at which no more sync pieces are added.
-pub(crate) const ROOM: usize = 256 * 1024;
+/// Backlog in bytes at which a table gets no more pieces of a sync, and a dump no more parts.
+const ROOM: usize = 256 * 1024;
 
 /// A lane that writes fewer bytes between two calls of [`Lane::shrink_if_quiet`] is quiet.
 const QUIET_BYTES: u64 = 16 * 1024;
@@ -31,8 +36,8 @@ const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 
 /// Writing side of one connection to a peer.
 ///
-/// Writers append to the queue under a short lock and never touch the socket. A flush swaps the
-/// queue with the outgoing buffer, and writes as much as the socket takes.
+/// Writers append to the queue under a short lock and never touch the socket. A flush moves a
+/// batch from the queue to the outgoing buffer, and writes as much as the socket takes.
 pub(crate) struct Lane {
     stream: Stream,
     queue: Mutex<Queue>,
@@ -46,6 +51,8 @@ pub(crate) struct Lane {
     queued_entries: AtomicUsize,
     leaving: AtomicU64,
     pub(crate) written: AtomicU64,
+    /// True if [`Lane::announce_gaps`] has something to do. It changes under the lock of the queue.
+    has_resumed: AtomicBool,
     failed: AtomicBool,
     /// True once the peer has closed the connection.
     closed: AtomicBool,
@@ -57,43 +64,36 @@ pub(crate) struct Lane {
 
 #[derive(Default)]
 struct Queue {
-    /// Messages that must arrive: declarations, attachments, acknowledgements, syncs. They go
-    /// before the waiting ops. So an attachment may overtake older ops, but no op overtakes its
-    /// attachment. Otherwise the peer would mistake dropped ops for ops from before the link.
-    messages: Packets,
-    /// Queued ops. They can be dropped, because a sync makes up for them.
-    ops: Packets,
-    /// Size of the largest packet of ops since the lane had nothing to write.
-    largest: usize,
+    packets: SendQueue,
     /// Number of pushes that are in the queue. Each stands for a writer or a request.
     entries: usize,
-    /// True after an overflow. All further ops are dropped until the rest of the queue is written.
-    overflowed: bool,
     /// The value of [`Lane::written`] at the last call of [`Lane::shrink_if_quiet`].
     written_before: u64,
     /// True if the next flush that empties the lane is to free its large buffers.
     should_shrink: bool,
-    tally: Tally,
 }
 
-/// Statistics of the ops that were queued.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Tally {
-    /// Number of ops that were queued, including dropped ones.
-    pub(crate) queued: u64,
-    /// Number of overflows.
-    pub(crate) overflows: u64,
+/// The number of bytes that a flush takes from the flows of the queue at once.
+///
+/// A fast link needs large batches, which save system calls. On a thin link, an urgent packet would
+/// wait for the rest of a large batch. So the size follows what the socket takes without blocking.
+struct BatchSize {
+    bytes: usize,
+    /// True if the queue had more than `bytes` when the last batch was taken.
+    was_full: bool,
+    /// True if the socket has refused a write of the last batch.
+    has_blocked: bool,
 }
 
-impl Queue {
-    /// Returns the bytes by which the limits are raised. A large packet needs room for itself, and
-    /// for the ops that pile up while the peer receives and applies it.
-    fn allowance(&self) -> usize {
-        2 * self.largest
-    }
-
-    fn bytes(&self) -> u64 {
-        (self.messages.len() + self.ops.len()) as u64
+impl BatchSize {
+    /// Returns the size of the next batch, once the socket has taken the last one.
+    fn next(&mut self) -> usize {
+        if std::mem::take(&mut self.has_blocked) {
+            self.bytes = (self.bytes / 2).max(MIN_TURN);
+        } else if self.was_full {
+            self.bytes = (self.bytes * 2).min(MAX_BATCH);
+        }
+        self.bytes
     }
 }
 
@@ -103,6 +103,8 @@ struct Out {
     /// Bytes that are neither written nor encrypted yet.
     packets: Packets,
     sealing: Option<Sealing>,
+    /// `None` if each flush takes the whole queue, so that no packet is fragmented.
+    batch_size: Option<BatchSize>,
 }
 
 /// Encrypted bytes on their way to the socket.
@@ -148,9 +150,6 @@ impl Out {
 pub(crate) enum Flushed {
     /// The whole queue was written to the socket.
     Empty,
-    /// The queue was emptied after an overflow. Ops may be queued again, and each table begins with
-    /// an attachment.
-    Resumed,
     /// The socket takes no more for now, or another thread is flushing.
     Busy,
     /// The connection is broken.
@@ -170,6 +169,7 @@ impl Lane {
             queued_entries: AtomicUsize::new(0),
             leaving: AtomicU64::new(0),
             written: AtomicU64::new(0),
+            has_resumed: AtomicBool::new(false),
             failed: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             timed_out: AtomicBool::new(false),
@@ -177,62 +177,81 @@ impl Lane {
         }
     }
 
+    /// Makes the flows take turns on this connection. The peer must reassemble fragments.
+    pub(crate) fn with_fair_queueing(mut self) -> Lane {
+        // Without the limit the link works too, but urgent packets wait in the socket.
+        let _ = self.stream.limit_unsent(MAX_UNSENT);
+        let batch_size = BatchSize { bytes: MIN_TURN, was_full: false, has_blocked: false };
+        self.out.get_mut().batch_size = Some(batch_size);
+        self
+    }
+
     /// Queues a message, encoded by `encode`, as a packet. Returns the length of its frame. If the
     /// peer does not read, and too many messages wait for it, the connection fails.
     pub(crate) fn push_message(&self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+        self.push(None, encode)
+    }
+
+    /// Does the same for a packet that waits for the turns of its `flow`.
+    pub(crate) fn push_in_flow(&self, flow: FlowId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+        self.push(Some(flow), encode)
+    }
+
+    fn push(&self, flow: Option<FlowId>, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut queue = self.queue.lock();
-        // Messages cannot be dropped like ops, because no sync makes up for them.
-        if queue.messages.len() > MESSAGE_LIMIT + queue.allowance() {
-            self.failed.store(true, Relaxed);
-            // The lane's own task sees the failure and ends the link.
-            self.blocked.notify_one();
+        // These packets cannot be dropped like ops, because no sync makes up for them.
+        let Some(length) = queue.packets.push(flow, encode) else {
+            self.fail();
             return 0;
-        }
-        let length = queue.messages.encode(encode);
+        };
         queue.entries += 1;
         self.show(&queue);
         length
     }
 
-    /// Moves the waiting ops ahead of all messages that are queued later. These ops can no longer
-    /// be dropped.
-    pub(crate) fn keep_ops_ahead(&self) {
-        let Queue { messages, ops, .. } = &mut *self.queue.lock();
-        messages.append(ops);
+    /// Queues a packet of `count` encoded ops of a table. If there is no room, the table with the
+    /// longest backlog loses all ops that wait.
+    pub(crate) fn push_ops(&self, table: TableId, packet: &Packet<'_>, count: u64) {
+        let mut queue = self.queue.lock();
+        queue.packets.push_ops(table, packet, count);
+        queue.entries += 1;
+        self.show(&queue);
     }
 
-    /// Queues a packet of `count` encoded ops. If there is no room, it drops them and all ops that
-    /// wait.
-    pub(crate) fn push_ops(&self, packet: &Packet<'_>, count: u64) {
+    /// Queues the reply to a ping behind the waiting ops of all tables. After an overflow no reply
+    /// is sent, because it would falsely imply that all earlier ops arrived.
+    pub(crate) fn push_pong(&self, sent: u64) {
         let mut queue = self.queue.lock();
-        queue.tally.queued += count;
-        // The peer has to sync after the overflow, which also brings these ops.
-        if queue.overflowed {
-            return;
-        }
-        queue.largest = queue.largest.max(packet.len());
-        if queue.ops.len() + packet.len() > QUEUE_LIMIT + queue.allowance() {
-            // All waiting ops are dropped. If one is missing, a sync is needed anyway, and brings
-            // all of them.
-            queue.ops = Packets::default();
-            queue.overflowed = true;
-            queue.tally.overflows += 1;
-        } else {
-            queue.ops.push(packet);
-            queue.entries += 1;
-        }
+        queue.packets.push_pong(sent);
+        queue.entries += 1;
         self.show(&queue);
+    }
+
+    /// Returns true if a table takes ops again after an overflow, and the peer is yet to be told.
+    pub(crate) fn has_resumed(&self) -> bool {
+        self.has_resumed.load(Relaxed)
+    }
+
+    /// Calls `announce` with each such table. It must queue the message that shows the gap.
+    pub(crate) fn announce_gaps(&self, mut announce: impl FnMut(TableId)) {
+        let tables = {
+            let mut queue = self.queue.lock();
+            self.has_resumed.store(false, Relaxed);
+            queue.packets.take_resumed()
+        };
+        tables.iter().for_each(|table| announce(*table));
+        self.queue.lock().packets.note_announced(tables.len());
     }
 
     /// Updates the counters that are read without the lock.
     fn show(&self, queue: &Queue) {
-        self.queued.store(queue.bytes(), Relaxed);
+        self.queued.store(queue.packets.len() as u64, Relaxed);
         self.queued_entries.store(queue.entries, Relaxed);
     }
 
     /// Returns the statistics of the ops.
     pub(crate) fn tally(&self) -> Tally {
-        self.queue.lock().tally
+        self.queue.lock().packets.tally()
     }
 
     /// Returns the number of bytes that wait to be written.
@@ -245,19 +264,31 @@ impl Lane {
         self.queued_entries.load(Relaxed)
     }
 
-    /// Returns true if pieces of a sync may be added.
+    /// Returns true if every flow has room for more.
     pub(crate) fn has_room(&self) -> bool {
         (self.waiting() as usize) < ROOM
     }
 
-    /// Returns true if there is room for more messages, which go before the ops.
-    pub(crate) fn has_room_for_messages(&self) -> bool {
-        self.queue.lock().messages.len() < ROOM
+    /// Returns true if a piece of a sync of `table` may be added. The table's ops count too,
+    /// because the piece would wait for them, and meanwhile occupy the window of all syncs.
+    pub(crate) fn has_room_for_piece(&self, table: TableId) -> bool {
+        let packets = &self.queue.lock().packets;
+        packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table)) < ROOM
+    }
+
+    /// Returns true if a part of a dump may be added.
+    pub(crate) fn has_room_for_dump(&self) -> bool {
+        self.queue.lock().packets.backlog(FlowId::Dump) < ROOM
     }
 
     /// Returns true if the queue is so long that ops may soon be dropped.
     pub(crate) fn is_crowded(&self) -> bool {
-        self.waiting() as usize > QUEUE_LIMIT / 4
+        self.waiting() as usize > OPS_LIMIT / 4
+    }
+
+    /// Returns true if the queue is crowded, and the ops of `table` are a cause of that.
+    pub(crate) fn is_crowded_by(&self, table: TableId) -> bool {
+        self.is_crowded() && self.queue.lock().packets.is_heavy_user(table)
     }
 
     /// Writes the queue, as far as the socket takes it. Never blocks.
@@ -272,8 +303,7 @@ impl Lane {
             if flushed != Flushed::Empty {
                 return flushed;
             }
-            let queue = self.queue.lock();
-            if queue.messages.is_empty() && queue.ops.is_empty() {
+            if self.queue.lock().packets.is_empty() {
                 return Flushed::Empty;
             }
         }
@@ -281,10 +311,8 @@ impl Lane {
 
     fn write_out(&self, out: &mut Out) -> Flushed {
         loop {
-            if out.left() == 0
-                && let Some(flushed) = self.refill(out)
-            {
-                return flushed;
+            if out.left() == 0 && !self.refill(out) {
+                return Flushed::Empty;
             }
             match self.stream.try_write(out.next()) {
                 Ok(count) if count > 0 => {
@@ -293,6 +321,9 @@ impl Lane {
                     self.written.fetch_add(count as u64, Relaxed);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    if let Some(batch_size) = &mut out.batch_size {
+                        batch_size.has_blocked = true;
+                    }
                     // The lane's own task resumes the flush when the socket is writable again.
                     self.blocked.notify_one();
                     return Flushed::Busy;
@@ -338,32 +369,33 @@ impl Lane {
         self.timed_out.load(Relaxed)
     }
 
-    /// Moves the queue into the empty buffer `out`, messages first. Returns the result of the flush
-    /// if the queue was empty.
-    fn refill(&self, out: &mut Out) -> Option<Flushed> {
+    /// Moves the next batch into the empty buffer `out`. Returns false if the queue had no bytes.
+    fn refill(&self, out: &mut Out) -> bool {
+        let budget = out.batch_size.as_mut().map_or(usize::MAX, BatchSize::next);
         let mut queue = self.queue.lock();
-        out.packets.append(&mut queue.messages);
-        out.packets.append(&mut queue.ops);
+        if let Some(batch_size) = &mut out.batch_size {
+            batch_size.was_full = queue.packets.len() > budget;
+        }
+        queue.packets.fill(&mut out.packets, budget);
         queue.entries = 0;
         self.show(&queue);
+        if queue.packets.has_resumed() {
+            self.has_resumed.store(true, Relaxed);
+        }
         if !out.packets.is_empty() {
             self.leaving.store(out.packets.len() as u64, Relaxed);
-            return None;
+            return true;
         }
-        queue.largest = 0;
         if std::mem::take(&mut queue.should_shrink) {
             out.packets.shrink();
-            queue.messages.shrink();
-            queue.ops.shrink();
+            queue.packets.shrink();
         }
-        // Everything from before an overflow is written by now, so new attachments may follow.
-        let resumed = std::mem::take(&mut queue.overflowed);
-        Some(if resumed { Flushed::Resumed } else { Flushed::Empty })
+        false
     }
 
     /// Has the lane free its large buffers, if it has written little since the last call.
     ///
-    /// After a burst of writes the three buffers keep up to 1 MiB each for the next burst. The next
+    /// After a burst of writes a few buffers keep up to 1 MiB each for the next burst. The next
     /// flush frees them, which on an idle link is that of a ping. This function cannot do so
     /// itself: a thread that locks the outgoing buffer must also write what others queue meanwhile.
     pub(crate) fn shrink_if_quiet(&self) {
@@ -420,36 +452,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_packet_makes_room_for_the_ops_behind_it_but_not_without_bound() {
-        let (lane, _peer) = lane().await;
-        let large = 2 * QUEUE_LIMIT;
-        let small = Packet::Copied(vec![0; QUEUE_LIMIT / 16].into());
-        lane.push_ops(&small, 1);
-        lane.push_ops(&Packet::Shared(vec![0; large].into()), 1);
-        (1..48).for_each(|_| lane.push_ops(&small, 1));
-        assert_eq!(lane.tally().overflows, 0);
-        assert_eq!(lane.waiting() as usize, QUEUE_LIMIT + 2 * large);
-        lane.push_ops(&small, 1);
-        assert_eq!((lane.tally().overflows, lane.waiting()), (1, 0));
-        assert_eq!(lane.flush(), Flushed::Resumed);
-        (0..18).for_each(|_| lane.push_ops(&small, 1));
-        assert_eq!(lane.tally().overflows, 1);
-        lane.push_ops(&small, 1);
-        assert_eq!(lane.tally().overflows, 2, "the room is gone with the large packet");
-    }
-
-    #[tokio::test]
-    async fn a_message_overtakes_the_waiting_ops_unless_they_are_kept_ahead() {
+    async fn a_message_overtakes_the_waiting_ops() {
         let (lane, mut peer) = lane().await;
-        lane.push_ops(&Packet::Copied(b"<kept>"[..].into()), 1);
-        lane.keep_ops_ahead();
-        lane.push_ops(&Packet::Copied(b"<overtaken>"[..].into()), 1);
+        lane.push_ops(TableId(1), &Packet::Copied(b"<overtaken>"[..].into()), 1);
         lane.push_message(|out| out.extend_from_slice(b"<message>"));
         assert_eq!(lane.flush(), Flushed::Empty);
         lane.shut();
         let mut bytes = Vec::new();
         peer.read_to_end(&mut bytes).await.unwrap();
         let text = String::from_utf8_lossy(&bytes);
-        assert!(text.starts_with("<kept>") && text.ends_with("<message><overtaken>"), "{text}");
+        assert!(text.ends_with("<message><overtaken>"), "{text}");
+    }
+
+    #[test]
+    fn batches_grow_only_while_the_socket_takes_full_ones_at_once() {
+        let mut size = BatchSize { bytes: MIN_TURN, was_full: false, has_blocked: false };
+        let mut after_ten_batches = |was_full, has_blocked| {
+            for _ in 0..10 {
+                size = BatchSize { was_full, has_blocked, ..size };
+                size.next();
+            }
+            size.bytes
+        };
+        assert_eq!(after_ten_batches(false, false), MIN_TURN);
+        assert_eq!(after_ten_batches(true, false), MAX_BATCH);
+        assert_eq!(after_ten_batches(true, true), MIN_TURN);
     }
 }

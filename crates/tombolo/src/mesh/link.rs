@@ -4,10 +4,11 @@ use super::activity::LinkActivity;
 use super::dumps::Dumps;
 use super::excuse::Excuse;
 use super::handshake::Outdated;
-use super::in_flight::InFlight;
+use super::in_flight::{InFlight, weight_of_piece};
 use super::lane::{Flushed, Lane};
 use super::packets::Packet;
 use super::security::{Connection, Opener};
+use super::send_queue::FlowId;
 use super::slowest::Slowest;
 use crate::clock::{millis, steady, steady_micros};
 use parking_lot::Mutex;
@@ -17,7 +18,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Incarnation, LinkFailure, LinkSample, Message, Millis, NodeId};
+use tombolo_core::{
+    Incarnation, LinkFailure, LinkSample, Message, Millis, NodeId, SyncBody, TableId,
+};
 use tombolo_platform::net::Stream;
 
 /// Queue size in bytes above which a flush is due at once: about 700 small ops.
@@ -34,6 +37,9 @@ const LATE: u64 = 500;
 
 /// Initial capacity for an atomic request or its reply. Most of them fit into it.
 const USUAL_MESSAGE: usize = 256;
+
+/// The one flow of the topics connection, whose packets are dropped like the ops of a table.
+const PUBLISHED: TableId = TableId(0);
 
 /// A link that is up. If one of its lanes fails, all are closed.
 pub(crate) struct Link {
@@ -54,8 +60,6 @@ pub(crate) struct Link {
     /// Lane for the messages that programs publish.
     pub(crate) topics: Lane,
     pub(crate) closed: CancellationToken,
-    /// True once the queue is empty again after an overflow, so that each table can attach again.
-    pub(crate) resumes: AtomicBool,
     /// Holds while one of the two nodes is busy.
     pub(crate) excuse: Excuse,
     /// True while the system's timeout of the connections is lifted.
@@ -116,7 +120,7 @@ pub(crate) struct Counters {
     /// The peer's use of memory and its limit, as it has last reported them.
     pub(crate) memory: Mutex<Option<(u64, Option<u64>)>>,
     pub(crate) bytes_in: AtomicU64,
-    /// The part of `bytes_in` that pieces of syncs make up.
+    /// The pieces of syncs that have arrived, each counted by [`weight_of_piece`].
     pub(crate) pieces_in: AtomicU64,
     pub(crate) ops_in: AtomicU64,
 }
@@ -153,11 +157,10 @@ impl Link {
             dialled_by,
             outdated,
             encrypted,
-            data,
+            data: data.with_fair_queueing(),
             control,
             topics,
             closed: CancellationToken::new(),
-            resumes: AtomicBool::new(false),
             excuse: Excuse::default(),
             untimed: AtomicBool::new(false),
             counters: Counters::default(),
@@ -234,14 +237,17 @@ impl Link {
         tracing::trace!(peer = self.peer.name, table, "send: {message}");
         let encode = |out: &mut Vec<u8>| tombolo_wire::encode_message(out, message);
         match message {
-            message if message.goes_with_ops() => self.push_behind_ops(encode),
+            Message::Atomic { table, .. } if message.goes_with_ops() => {
+                self.push_behind_ops(*table, encode)
+            }
+            Message::Sync { table, body: SyncBody::Chunk(_) | SyncBody::Done(_), .. } => {
+                self.data.push_in_flow(FlowId::Sync(*table), encode)
+            }
             // Membership messages and reports must arrive in time, even while a large sync fills
             // the data lane.
             Message::Members(_)
             | Message::Report { .. }
-            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. } => {
-                self.control.push_message(encode)
-            }
+            | Message::Sync { body: SyncBody::Offer, .. } => self.control.push_message(encode),
             Message::Clock { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::Clock { .. } => self.control.push_message(encode),
             // Send pings with each clock request, to measure the age of the data and the round
@@ -277,13 +283,19 @@ impl Link {
         }
     }
 
-    /// Queues a frame that keeps its place among the ops, and is dropped with them. Returns its
-    /// length.
-    fn push_behind_ops(&self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
+    /// Queues a frame about the strict tables that may be large, in a flow of the data connection.
+    #[cfg(feature = "strict")]
+    pub(crate) fn send_strict_in_flow(&self, flow: FlowId, parts: &[&[u8]]) {
+        self.data.push_in_flow(flow, |out| tombolo_wire::encode_strict(out, parts));
+    }
+
+    /// Queues a frame that keeps its place among the ops of a table, and is dropped with them.
+    /// Returns its length.
+    fn push_behind_ops(&self, table: TableId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut bytes = Vec::with_capacity(USUAL_MESSAGE);
         let length = tombolo_wire::packet(&mut bytes, encode);
         // Pass a count of 0, because the statistics count only real ops.
-        self.data.push_ops(&Packet::from(Cow::Owned(bytes)), 0);
+        self.data.push_ops(table, &Packet::from(Cow::Owned(bytes)), 0);
         length
     }
 
@@ -328,27 +340,17 @@ impl Link {
 
     /// Queues a piece of a sync. Returns its length.
     pub(crate) fn send_piece(&self, piece: &Message) -> usize {
-        // The piece may contain the results of ops that are still queued, so send those ops first.
-        // Only an op says what its write replaced, which the peer's conflict ledger needs.
-        self.data.keep_ops_ahead();
         let bytes = self.send(piece);
-        self.in_flight.sent(bytes as u64);
+        self.in_flight.sent(weight_of_piece(bytes));
         bytes
     }
 
-    /// Tells the peer that a piece of `bytes` bytes was taken in, so that it may send more.
-    pub(crate) fn took_piece(&self, bytes: u64) {
+    /// Tells the peer that a piece of `length` bytes was taken in, so that it may send more.
+    pub(crate) fn took_piece(&self, length: usize) {
+        let bytes = weight_of_piece(length);
         let taken = self.counters.pieces_in.fetch_add(bytes, Relaxed) + bytes;
         self.control.push_message(|out| tombolo_wire::encode_taken(out, taken));
         self.flush_control();
-    }
-
-    /// Queues the answer to a ping behind the waiting ops. After an overflow no answer is sent,
-    /// because it would falsely imply that all earlier ops arrived.
-    pub(crate) fn say_fresh(&self, sent: u64) {
-        if !self.resumes.load(Relaxed) {
-            self.push_behind_ops(|out| tombolo_wire::encode_pong(out, sent));
-        }
     }
 
     /// Returns the number of bytes that were sent on all lanes.
@@ -424,20 +426,22 @@ impl Link {
     /// Queues a packet on the topics lane. If the peer is too slow, the packet is dropped
     /// with all others that wait.
     pub(crate) fn publish(&self, packet: Vec<u8>) {
-        self.topics.push_ops(&Packet::from(Cow::Owned(packet)), 1);
+        self.topics.push_ops(PUBLISHED, &Packet::from(Cow::Owned(packet)), 1);
         if self.topics.waiting() > MUCH_PUBLISHED {
             self.flush_topics();
         }
     }
 
     pub(crate) fn flush_topics(&self) {
-        match self.topics.flush() {
-            Flushed::Empty | Flushed::Busy => {}
-            Flushed::Resumed => {
+        if self.topics.flush() == Flushed::Failed {
+            self.closed.cancel();
+        }
+        if self.topics.has_resumed() {
+            // The streams of messages notice their gaps by themselves.
+            self.topics.announce_gaps(|_| {
                 let peer = &self.peer.name;
                 tracing::warn!(peer, "the peer was too slow: its queue of topics has overflowed");
-            }
-            Flushed::Failed => self.closed.cancel(),
+            });
         }
     }
 

@@ -14,6 +14,7 @@ mod pauses;
 pub(crate) mod profile;
 pub(crate) mod pulse;
 pub(crate) mod security;
+pub(crate) mod send_queue;
 mod slowest;
 pub(crate) mod throttle;
 
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tombolo_core::{Incarnation, Millis};
+use tombolo_core::{Incarnation, Millis, TableId};
 use tombolo_platform::net::{Keepalive, Stream};
 use tombolo_platform::timer;
 use tombolo_wire::Ops;
@@ -51,11 +52,11 @@ pub(crate) fn tune(stream: &Stream, silence: Duration) {
 
 /// Finishes the packet of `ops`, and queues it on each of `links`. With `as_batch`, the peers show
 /// all its ops at once.
-pub(crate) fn send_ops(ops: &mut Ops, as_batch: bool, links: &[Arc<Link>]) {
+pub(crate) fn send_ops(table: TableId, ops: &mut Ops, as_batch: bool, links: &[Arc<Link>]) {
     let count = ops.count();
     if count > 0 {
         let packet = Packet::from(ops.finish(as_batch));
-        links.iter().for_each(|link| link.data.push_ops(&packet, count));
+        links.iter().for_each(|link| link.data.push_ops(table, &packet, count));
     }
 }
 
@@ -195,12 +196,12 @@ impl Mesh {
         }
     }
 
-    /// Holds up a writer with `Ack::Local` for a moment while the queues to all peers are crowded.
-    /// Otherwise they would overflow again and again, and syncs would have to make up for that. As
-    /// long as one peer keeps up, writers are not slowed down for the others.
-    pub(crate) async fn pace(&self) {
+    /// Holds up a writer with `Ack::Local` for a moment while its `table` crowds the queues to all
+    /// peers. Otherwise they would overflow again and again, and syncs would have to make up for
+    /// that. As long as one peer keeps up, writers are not slowed down for the others.
+    pub(crate) async fn pace(&self, table: TableId) {
         let links = self.links();
-        let crowded = || links.iter().all(|link| link.data.is_crowded());
+        let crowded = || links.iter().all(|link| link.data.is_crowded_by(table));
         if !links.is_empty() && crowded() {
             // Register for the notification before the flush, so that room freed by the flush is
             // not missed.
@@ -232,13 +233,11 @@ impl Mesh {
 
     /// Writes the queue of a link's data lane, as far as the socket takes it.
     pub(crate) fn flush_data(&self, link: &Link) {
-        match link.data.flush() {
-            Flushed::Empty | Flushed::Busy => {}
-            Flushed::Resumed => {
-                link.resumes.store(true, Ordering::Release);
-                self.room.notify_one();
-            }
-            Flushed::Failed => link.closed.cancel(),
+        if link.data.flush() == Flushed::Failed {
+            link.closed.cancel();
+        }
+        if link.data.has_resumed() {
+            self.room.notify_one();
         }
     }
 
@@ -251,9 +250,8 @@ impl Mesh {
                 if !link.data.is_crowded() {
                     self.drained.notify_waiters();
                 }
-                if link.data.has_room() {
-                    self.room.notify_one();
-                }
+                // One table may have room for a sync, however long the backlog of another is.
+                self.room.notify_one();
             }
         };
         let control = async {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use tombolo_wire::LARGE_PACKET;
+use tombolo_wire::{LARGE_PACKET, packet_size};
 
 /// Capacity beyond which a buffer is freed once it is empty.
 const KEPT_CAPACITY: usize = 1024 * 1024;
@@ -13,6 +13,9 @@ const SMALL_CAPACITY: usize = 16 * 1024;
 
 /// Number of times in a row that a larger buffer may be filled to less than an eighth.
 const UNDERUSED: u8 = 64;
+
+/// Number of bytes from which a system call of their own costs less than copying them.
+const WORTH_A_WRITE: usize = 64 * 1024;
 
 /// A packet that can be queued for several peers.
 pub(crate) enum Packet<'a> {
@@ -67,6 +70,39 @@ impl Packets {
             Packet::Copied(bytes) => self.tail.extend_from_slice(bytes),
             Packet::Shared(bytes) => self.push_part(bytes.clone()),
         }
+    }
+
+    /// Appends packets that [`Packets::split_front`] has returned.
+    pub(super) fn push_bytes(&mut self, bytes: Bytes) {
+        if bytes.len() < WORTH_A_WRITE {
+            self.tail.extend_from_slice(&bytes);
+        } else {
+            self.push_part(bytes);
+        }
+    }
+
+    /// Removes complete packets from the front, with at most `limit` bytes in all. If the first
+    /// packet is longer than that, removes only that packet.
+    ///
+    /// The queue must not be empty, and [`Packets::consume`] must not have been called on it.
+    pub(super) fn split_front(&mut self, limit: usize) -> Bytes {
+        if self.parts.is_empty() {
+            // The tail becomes a part. Otherwise it would grow for as long as it is never empty.
+            self.push_part(Bytes::new());
+        }
+        let part = self.parts.front_mut().expect("the queue is not empty");
+        let mut end = 0;
+        while let Some(size) = packet_size(&part[end..]).expect("a part has complete packets")
+            && (end == 0 || end + size <= limit)
+        {
+            end += size;
+        }
+        let front = part.split_to(end);
+        if part.is_empty() {
+            self.parts.pop_front();
+        }
+        self.in_parts -= end;
+        front
     }
 
     /// Appends a packet with the frames that `encode` writes. Returns their length.

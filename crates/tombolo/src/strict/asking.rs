@@ -2,6 +2,7 @@
 
 use super::state::{Message, Strict, encode};
 use crate::mesh::link::Link;
+use crate::mesh::send_queue::FlowId;
 use crate::model::error::WriteError;
 use crate::sequencer::Job;
 use crate::table::RawTable;
@@ -175,11 +176,13 @@ impl Strict {
                 None => _ = self.propose_change(id, *reign, &call),
             };
         };
-        let head = match table {
-            Some(table) => Message::Request { reign: *reign, table: table.0, number: id.number },
-            None => Message::Change { reign: *reign, number: id.number },
-        };
-        link.send_strict(false, &[&encode(&head), &call]);
+        if let Some(table) = table {
+            let head = Message::Request { reign: *reign, table: table.0, number: id.number };
+            link.send_strict_in_flow(FlowId::StrictRequests(table), &[&encode(&head), &call]);
+        } else {
+            let head = Message::Change { reign: *reign, number: id.number };
+            link.send_strict(false, &[&encode(&head), &call]);
+        }
         self.engine.mesh().schedule_flush();
     }
 

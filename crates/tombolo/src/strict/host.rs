@@ -7,6 +7,7 @@ use crate::clock::now;
 use crate::engine::Engine;
 use crate::engine::parts::links::StrictEnd;
 use crate::mesh::link::Link;
+use crate::mesh::send_queue::FlowId;
 use crate::model::error::StopReason;
 use crate::model::start_error::StartError;
 use crate::sequencer::{Job, Sequencer};
@@ -196,8 +197,11 @@ impl Host for Node {
     fn send(&self, to: &str, urgent: bool, message: &[u8]) {
         let Some(strict) = self.0.upgrade() else { return };
         let Some(link) = strict.engine.mesh().named(to) else { return };
-        link.send_strict(urgent, &[&encode(&Message::Group), message]);
-        if !urgent {
+        let head = encode(&Message::Group);
+        if urgent {
+            link.send_strict(true, &[&head, message]);
+        } else {
+            link.send_strict_in_flow(FlowId::RaftLog, &[&head, message]);
             strict.engine.mesh().flush_data(&link);
         }
     }

@@ -3,6 +3,7 @@
 
 use super::catalog::Change;
 use super::state::{Command, Message, Refusal, Reign, Strict, answered, encode};
+use crate::mesh::send_queue::{FlowId, MIN_TURN};
 use crate::sequencer::{Backend, Job, Round, Sequencer};
 use crate::table::{Execution, RawTable};
 use std::mem::take;
@@ -165,7 +166,8 @@ impl Strict {
         } else if let Some(link) = self.engine.mesh().link(id.origin) {
             let (refusal, answer) = Refusal::of(&reply);
             let head = encode(&Message::Reply { number: id.number, index, refusal });
-            link.send_strict(false, &[&head, answer]);
+            let flow = FlowId::StrictReplies { are_large: answer.len() > MIN_TURN };
+            link.send_strict_in_flow(flow, &[&head, answer]);
             self.engine.mesh().schedule_flush();
         }
     }

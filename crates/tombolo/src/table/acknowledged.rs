@@ -40,7 +40,7 @@ impl RawTable {
         }
         // The receipt of a strict table is given only once a majority has the write.
         if ack == Ack::Local || self.is_strict() {
-            self.mesh().pace().await;
+            self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
         }
         if Acknowledged::new(self, receipt, ack, timeout).await {

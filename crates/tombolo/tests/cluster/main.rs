@@ -47,6 +47,7 @@ mod stored_types;
 mod streams;
 #[cfg(feature = "strict")]
 mod strict_api;
+mod thin_links;
 mod topics;
 mod transactions;
 mod typed;

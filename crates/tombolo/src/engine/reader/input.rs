@@ -20,7 +20,7 @@ const SEGMENT: usize = 512;
 
 /// Size of the packets that a node takes however low its memory limit is: they may hold a record of
 /// the largest size.
-const ALWAYS_TAKEN: usize = MAX_FRAME + (1 << 20);
+pub(super) const ALWAYS_TAKEN: usize = MAX_FRAME + (1 << 20);
 
 /// Reasons for the end of a lane.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +54,14 @@ impl LaneError {
     pub(crate) fn is_fault(&self) -> bool {
         matches!(self, LaneError::Unreadable(_) | LaneError::Packet(PacketError::Frames))
     }
+}
+
+/// Fails if a packet of `size` bytes is too large for the memory limit of this node.
+pub(super) fn check_packet_size(size: usize, memory: &Memory) -> Result<(), LaneError> {
+    if size > ALWAYS_TAKEN && size as u64 > memory.limit().unwrap_or(u64::MAX) {
+        return Err(LaneError::TooLarge(size));
+    }
+    Ok(())
 }
 
 /// Buffer for the bytes of a connection that were received but not processed yet.
@@ -150,10 +158,7 @@ impl Input {
     /// cannot reserve memory by announcing a size.
     fn grow(&mut self) -> Result<(), LaneError> {
         let size = packet_size(self.unread())?.unwrap_or_default();
-        let limit = self.memory.limit().unwrap_or(u64::MAX);
-        if size > ALWAYS_TAKEN && size as u64 > limit {
-            return Err(LaneError::TooLarge(size));
-        }
+        check_packet_size(size, &self.memory)?;
         let grown = size.saturating_add(self.usual).min(2 * self.bytes.len());
         let more = grown.saturating_sub(self.bytes.len());
         let _ = self.account.hold_and_promise(grown, grown);

@@ -2,6 +2,7 @@
 
 mod backlog;
 pub(super) mod input;
+mod reassembly;
 
 use crate::clock::millis;
 use crate::engine::Engine;
@@ -10,6 +11,7 @@ use crate::patience::give_way;
 use crate::table::RawTable;
 use backlog::Backlog;
 use input::{Input, LaneError};
+use reassembly::Reassembly;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
@@ -47,7 +49,8 @@ async fn read_data(
     backlog: &mut Backlog<'_>,
 ) -> LaneError {
     let mut input = Input::new(end, Arc::clone(engine.tables.memory()));
-    // Time at which the incomplete packet began to arrive, or was last reported.
+    let mut reassembly = Reassembly::new(Arc::clone(engine.tables.memory()));
+    // Time at which the oldest incomplete packet began to arrive, or was last reported.
     let mut arriving = None;
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
@@ -58,17 +61,22 @@ async fn read_data(
         }
         let pieces = link.counters.pieces_in.load(Relaxed);
         link.counters.applying.store(true, Relaxed);
+        let oldest = reassembly.oldest_incomplete();
         let consumed = async {
-            let (frames, consumed) = frames(input.unread())?;
-            backlog.take_in(frames).await.map(|()| consumed)
+            let (mut frames, consumed) = frames(input.unread())?;
+            let complete = reassembly.collect(&mut frames)?;
+            backlog.take_in(reassembly::splice(frames, &complete)?).await.map(|()| consumed)
         };
         let consumed = consumed.await;
+        reassembly.release();
         link.counters.applying.store(false, Relaxed);
         match consumed {
             Ok(0) => {}
             Ok(consumed) => {
                 input.consume(consumed);
-                arriving = None;
+                if oldest.is_none() || oldest != reassembly.oldest_incomplete() {
+                    arriving = None;
+                }
             }
             Err(error) => return error,
         }
@@ -139,7 +147,7 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
                     // A peer that has paused serves clients once it has the answer. So writers
                     // must wait for it again by then.
                     engine.before_answering_ping(link);
-                    link.say_fresh(sent);
+                    link.data.push_pong(sent);
                     answers = true;
                     continue;
                 }
@@ -288,7 +296,7 @@ fn on_frame(
             touch(engine, &message);
             engine.handle(Event::Received { from: link.incarnation, message });
             if is_piece {
-                link.took_piece((LENGTH_BYTES + length) as u64);
+                link.took_piece(LENGTH_BYTES + length);
             }
         }
     }

@@ -54,7 +54,7 @@ impl Outbox for Peers {
     }
 
     fn send(&mut self, seq: u64, is_batch: bool) {
-        send_ops(&mut self.outgoing, is_batch, &self.receivers);
+        send_ops(self.table, &mut self.outgoing, is_batch, &self.receivers);
         self.last = Some(seq);
     }
 }
@@ -241,7 +241,7 @@ impl Machine {
         let children = self.table.relays(origin, from, Arrival::InOrder);
         let packet = Packet::from(Cow::Owned(tombolo_wire::relayed_ops(origin, frames)));
         for link in self.peers.links.iter().filter(|link| children.contains(&link.incarnation)) {
-            link.data.push_ops(&packet, frames.len() as u64);
+            link.data.push_ops(self.peers.table, &packet, frames.len() as u64);
         }
     }
 

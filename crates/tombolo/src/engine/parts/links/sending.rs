@@ -3,6 +3,7 @@
 use super::Links;
 use crate::engine::parts::tables::Tables;
 use crate::mesh::link::Link;
+use crate::mesh::send_queue::FlowId;
 use crate::mesh::throttle::Throttle;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,14 +60,11 @@ impl Links {
         }
     }
 
-    /// Returns true if a link takes another piece of a sync now.
+    /// Returns true if a link takes another piece of a sync now, from a table that has room.
     pub(in crate::engine) fn make_room_for_piece(&self, link: &Link) -> bool {
         // The queue may only be full because no flush has come yet.
         if !link.data.has_room() {
             self.mesh.flush_data(link);
-            if !link.data.has_room() {
-                return false;
-            }
         }
         // More pieces would fill the sockets, and delay the ops behind them.
         link.in_flight.have_room()
@@ -89,14 +87,13 @@ impl Links {
     pub(in crate::engine) async fn answer_dumps(&self, tables: &Tables, link: &Link) {
         loop {
             link.dumps.wanted().await;
-            // Only messages are counted here. The queue of ops may never be empty while others
-            // write, and a part goes ahead of them anyway.
-            while !link.data.has_room_for_messages() {
+            while !link.data.has_room_for_dump() {
                 tokio::time::sleep(NO_ROOM).await;
             }
             if let Some(ask) = link.dumps.take_wanted() {
                 let part = tables.dump(ask);
-                link.data.push_message(|out| tombolo_wire::encode_dump_part(out, &part));
+                let encode = |out: &mut Vec<u8>| tombolo_wire::encode_dump_part(out, &part);
+                link.data.push_in_flow(FlowId::Dump, encode);
                 self.mesh.flush_data(link);
             }
         }

@@ -1,0 +1,594 @@
+//! The packets that wait for one connection, and the order in which they leave.
+//!
+//! All tables and the Raft group share the data connection of a link. Suppose that a job writes
+//! 50 MB into the table `cache`, and that the link carries 20 Mbit/s. In a single queue, the
+//! renewal of a lease in the table `rooms` would wait behind the cache for seconds.
+//!
+//! So the queue is split into *flows* ([`FlowId`]), each of them first-in first-out. The flows take
+//! turns, with about the same number of bytes in each turn. A packet that exceeds a turn is cut
+//! into [`Fragment`]s, so a large value delays only its own flow. As in FQ-CoDel (RFC 8290), a flow
+//! that was idle need not wait for a complete round, and an overflow hits the longest flow.
+//!
+//! *Messages* belong to no flow. They are the small frames that steer replication: table
+//! configurations, drops, attachments, acknowledgements, routes, pings and the start of a sync.
+//!
+//! # Invariants
+//!
+//! The protocol relies on these orders, and on no others:
+//!
+//! 1. Messages keep their order. For example, `Join` follows the `Declare` of every table.
+//! 2. Nothing overtakes a message. So ops follow the `Declare` and the `Attach` of their table, and
+//!    the chunks of a sync follow its `Begin`.
+//! 3. A flow keeps its order. The ops, requests and replies of a table are one flow, so a request
+//!    follows the earlier writes of its sender, and a reply follows the write that it names.
+//! 4. A piece of a sync follows the earlier ops of its table. The piece may contain their results,
+//!    but only an op says what its write replaced, which the peer's conflict log needs.
+//! 5. A pong follows the earlier ops of all tables. If ops were dropped instead, no pong is sent
+//!    until their table has told the peer about the gap.
+//!
+//! Ops and messages may overtake the pieces of a sync of their own table. For the peer that is the
+//! same as a sync from a third node, which runs beside this node's ops all the time.
+
+use super::packets::{Packet, Packets};
+use bytes::Bytes;
+use std::collections::{BTreeMap, VecDeque};
+use std::mem;
+use tombolo_core::TableId;
+use tombolo_wire::Fragment;
+
+/// Bytes of ops that may wait for a peer in all tables together, besides
+/// [`SendQueue::allowance`]. Beyond it, the ops of the table with the longest backlog are dropped,
+/// and a sync makes up for them (the rule "slow peers").
+pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
+
+/// Bytes that may wait for a peer and cannot be dropped. A healthy peer stays far below this limit.
+const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
+
+/// Bytes that a flow may always send in one turn. A packet up to this size is never fragmented.
+pub(crate) const MIN_TURN: usize = 16 * 1024;
+
+/// Largest fragment in bytes. It fits into the receiver's usual input buffer.
+const MAX_FRAGMENT: usize = 32 * 1024;
+
+/// Number of pongs that may wait for ops. A further pong replaces the newest, which it implies.
+const MAX_WAITING_PONGS: usize = 16;
+
+/// Number of empty buffers that are kept for new flows, and how many of them may be large.
+const MAX_SPARE_BUFFERS: usize = 32;
+const MAX_LARGE_SPARE_BUFFERS: usize = 2;
+
+/// A sequence of packets that keep their order, and share a connection fairly with other flows.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum FlowId {
+    /// The ops, requests and replies of a table. Only these flows are dropped in an overflow.
+    Ops(TableId),
+    /// The chunks and the end of a sync response.
+    Sync(TableId),
+    /// Entries and snapshots of the Raft log.
+    #[cfg(feature = "strict")]
+    RaftLog,
+    /// The requests to the leader of a strict table.
+    #[cfg(feature = "strict")]
+    StrictRequests(TableId),
+    /// The replies of the Raft leader, which need no order. Large ones must not delay small ones.
+    #[cfg(feature = "strict")]
+    StrictReplies { are_large: bool },
+    /// The parts of a table that an operator reads from another node.
+    Dump,
+}
+
+/// Statistics of the ops that were queued.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Tally {
+    /// Number of ops that were queued, including dropped ones.
+    pub(crate) queued: u64,
+    /// Number of overflows.
+    pub(crate) overflows: u64,
+}
+
+/// The waiting packets of one flow.
+#[derive(Default)]
+struct Flow {
+    /// The rest of the packet that is being fragmented. It is never dropped, because the peer has
+    /// the beginning.
+    rest: Bytes,
+    /// The number by which the peer knows the packet of `rest`.
+    rest_number: u64,
+    /// The complete packets behind `rest`.
+    packets: Packets,
+    /// The position after the last byte. Each queued byte advances it by one.
+    ///
+    /// Invariant: a new flow begins at or after the `end` of every earlier flow. So a position
+    /// that was passed stays passed, although an empty flow is removed and created anew.
+    end: u64,
+    /// For the flow of a sync: the position that the ops of its table must have passed.
+    after_ops: u64,
+    /// True from an overflow until the flow has had its last turn. New packets are dropped.
+    has_overflowed: bool,
+}
+
+impl Flow {
+    fn len(&self) -> usize {
+        self.rest.len() + self.packets.len()
+    }
+
+    /// Moves up to `share` bytes to `out`. `fragmented` counts the packets that had to be cut.
+    fn take_turn(&mut self, share: usize, fragmented: &mut u64, out: &mut Packets) {
+        if self.rest.is_empty() {
+            if self.packets.len() <= share {
+                return out.append(&mut self.packets);
+            }
+            let front = self.packets.split_front(share);
+            if front.len() <= share {
+                return out.push_bytes(front);
+            }
+            *fragmented += 1;
+            self.rest_number = *fragmented;
+            self.rest = front;
+        }
+        let turn = self.rest.split_to(share.min(self.rest.len()));
+        for bytes in turn.chunks(MAX_FRAGMENT) {
+            out.encode(|frame| Fragment { packet: self.rest_number, bytes }.encode(frame));
+        }
+    }
+}
+
+/// The reply to a ping, which waits for the ops that were queued before it.
+struct WaitingPong {
+    sent: u64,
+    /// The tables whose ops have yet to pass these positions.
+    after_ops: Vec<(TableId, u64)>,
+}
+
+/// The order in which flows are served. Flows that have not had a turn yet alternate with the
+/// others, so that neither group can starve the other.
+#[derive(Default)]
+struct Turns {
+    new: VecDeque<FlowId>,
+    backlogged: VecDeque<FlowId>,
+    was_new: bool,
+}
+
+impl Turns {
+    fn next(&mut self) -> Option<FlowId> {
+        self.was_new = !self.new.is_empty() && (!self.was_new || self.backlogged.is_empty());
+        if self.was_new { self.new.pop_front() } else { self.backlogged.pop_front() }
+    }
+}
+
+/// Everything that waits for one connection.
+#[derive(Default)]
+pub(super) struct SendQueue {
+    messages: Packets,
+    /// Invariant: each flow has bytes or has overflowed, and is listed exactly once in `turns`.
+    flows: BTreeMap<FlowId, Flow>,
+    turns: Turns,
+    /// Buffers of removed flows, so that a new flow needs no allocation.
+    spare_buffers: Vec<Packets>,
+    pongs: VecDeque<WaitingPong>,
+    /// Bytes that were ever queued in flows.
+    pushed: u64,
+    /// Bytes that wait in all flows.
+    flow_bytes: usize,
+    /// The part of `flow_bytes` that an overflow can drop.
+    droppable_bytes: usize,
+    /// Size of the largest packet of ops since the queue had nothing to send.
+    largest_packet: usize,
+    /// Number of packets that were ever fragmented.
+    fragmented: u64,
+    /// The tables that take ops again after an overflow, until [`SendQueue::take_resumed`].
+    resumed: Vec<TableId>,
+    /// Number of overflows for which [`SendQueue::note_announced`] has not been called.
+    unannounced_gaps: usize,
+    tally: Tally,
+}
+
+/// Queueing.
+impl SendQueue {
+    /// Queues a packet that cannot be dropped, in a `flow` or else as a message. Returns the length
+    /// of its frame, or `None` if too many bytes wait already.
+    pub(super) fn push(
+        &mut self,
+        flow: Option<FlowId>,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> Option<usize> {
+        debug_assert!(!matches!(flow, Some(FlowId::Ops(_))), "ops go through `push_ops`");
+        if self.len() - self.droppable_bytes > UNDROPPABLE_LIMIT + self.allowance() {
+            return None;
+        }
+        let Some(id) = flow else { return Some(self.messages.encode(encode)) };
+        let after_ops = match id {
+            FlowId::Sync(table) => self.flows.get(&FlowId::Ops(table)).map_or(0, |ops| ops.end),
+            _ => 0,
+        };
+        let flow = self.open_flow(id);
+        let frame_length = flow.packets.encode(encode);
+        let length = tombolo_wire::PACKET_HEAD + frame_length;
+        flow.end += length as u64;
+        flow.after_ops = after_ops;
+        self.pushed += length as u64;
+        self.flow_bytes += length;
+        Some(frame_length)
+    }
+
+    /// Queues a packet with `count` ops of a table, or with a request or a reply.
+    pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
+        self.tally.queued += count;
+        let flow = self.open_flow(FlowId::Ops(table));
+        // The peer has to sync after the overflow, which also brings these ops.
+        if flow.has_overflowed {
+            return;
+        }
+        let length = packet.len();
+        flow.packets.push(packet);
+        flow.end += length as u64;
+        self.pushed += length as u64;
+        self.flow_bytes += length;
+        self.droppable_bytes += length;
+        self.largest_packet = self.largest_packet.max(length);
+        while self.droppable_bytes > OPS_LIMIT + self.allowance() {
+            self.drop_longest_ops();
+        }
+    }
+
+    /// Queues the reply to the ping that was `sent` at that time, behind all ops that wait.
+    pub(super) fn push_pong(&mut self, sent: u64) {
+        if self.unannounced_gaps > 0 {
+            return;
+        }
+        let ends = self.flows.iter().filter_map(|(id, flow)| match id {
+            FlowId::Ops(table) => Some((*table, flow.end)),
+            _ => None,
+        });
+        let after_ops: Vec<(TableId, u64)> = ends.collect();
+        if after_ops.is_empty() {
+            // If too many messages wait, the next message ends the link.
+            let _ = self.push(None, |out| tombolo_wire::encode_pong(out, sent));
+            return;
+        }
+        self.pongs.truncate(MAX_WAITING_PONGS - 1);
+        self.pongs.push_back(WaitingPong { sent, after_ops });
+    }
+
+    fn open_flow(&mut self, id: FlowId) -> &mut Flow {
+        self.flows.entry(id).or_insert_with(|| {
+            self.turns.new.push_back(id);
+            let packets = self.spare_buffers.pop().unwrap_or_default();
+            Flow { packets, end: self.pushed, ..Flow::default() }
+        })
+    }
+
+    /// Returns the bytes by which the limits are raised. A large packet needs room for itself, and
+    /// for the ops that pile up while the peer receives and applies it.
+    fn allowance(&self) -> usize {
+        2 * self.largest_packet
+    }
+
+    /// Drops all waiting ops of one table. If one op is missing, a sync is needed anyway.
+    #[cold]
+    fn drop_longest_ops(&mut self) {
+        let of_ops = self.flows.iter_mut().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
+        let longest = of_ops.map(|(_, flow)| flow).max_by_key(|flow| flow.packets.len());
+        let flow = longest.expect("droppable bytes are in a flow of ops");
+        let dropped = mem::take(&mut flow.packets).len();
+        flow.has_overflowed = true;
+        self.flow_bytes -= dropped;
+        self.droppable_bytes -= dropped;
+        self.pongs.clear();
+        self.unannounced_gaps += 1;
+        self.tally.overflows += 1;
+    }
+}
+
+/// Sending.
+impl SendQueue {
+    /// Moves all messages and about `budget` bytes of the flows to `out`. Moves nothing only if the
+    /// queue [is empty](SendQueue::is_empty) afterwards.
+    pub(super) fn fill(&mut self, out: &mut Packets, budget: usize) {
+        out.append(&mut self.messages);
+        let mut left = budget;
+        while left > 0
+            && let Some(id) = self.turns.next()
+        {
+            // On a fast link everything fits, and no packet is looked at.
+            let share = if self.flow_bytes <= left { left } else { budget / self.flows.len() };
+            left = left.saturating_sub(self.serve(id, share.min(left).max(MIN_TURN), out));
+        }
+        self.release_pongs(out);
+        if out.is_empty() {
+            debug_assert!(self.is_empty() && self.flow_bytes + self.droppable_bytes == 0);
+            self.largest_packet = 0;
+        }
+    }
+
+    /// Gives a flow its turn, and returns the number of bytes that have left the flow.
+    fn serve(&mut self, id: FlowId, share: usize, out: &mut Packets) -> usize {
+        if let FlowId::Sync(table) = id
+            && !self.have_ops_passed(table, self.flows[&id].after_ops)
+        {
+            self.turns.backlogged.push_back(id);
+            return 0;
+        }
+        let flow = self.flows.get_mut(&id).expect("a flow with a turn exists");
+        let length_before = flow.len();
+        let complete_before = flow.packets.len();
+        flow.take_turn(share, &mut self.fragmented, out);
+        let taken = length_before - flow.len();
+        self.flow_bytes -= taken;
+        if let FlowId::Ops(_) = id {
+            self.droppable_bytes -= complete_before - flow.packets.len();
+        }
+        if flow.len() > 0 {
+            self.turns.backlogged.push_back(id);
+        } else {
+            self.close_flow(id);
+        }
+        taken
+    }
+
+    fn close_flow(&mut self, id: FlowId) {
+        let mut flow = self.flows.remove(&id).expect("a flow is closed once");
+        if let FlowId::Ops(table) = id
+            && flow.has_overflowed
+        {
+            self.resumed.push(table);
+        }
+        if self.spare_buffers.len() >= MAX_LARGE_SPARE_BUFFERS {
+            flow.packets.shrink();
+        }
+        if self.spare_buffers.len() < MAX_SPARE_BUFFERS {
+            self.spare_buffers.push(flow.packets);
+        }
+    }
+
+    /// Returns true if the ops of `table` before `position` have left the queue, or were dropped.
+    fn have_ops_passed(&self, table: TableId, position: u64) -> bool {
+        let ops = self.flows.get(&FlowId::Ops(table));
+        ops.is_none_or(|ops| ops.end - ops.len() as u64 >= position)
+    }
+
+    fn release_pongs(&mut self, out: &mut Packets) {
+        while let Some(mut pong) = self.pongs.pop_front() {
+            while let Some((table, end)) = pong.after_ops.last()
+                && self.have_ops_passed(*table, *end)
+            {
+                pong.after_ops.pop();
+            }
+            if !pong.after_ops.is_empty() {
+                return self.pongs.push_front(pong);
+            }
+            out.encode(|frame| tombolo_wire::encode_pong(frame, pong.sent));
+        }
+    }
+
+    /// Returns true if [`SendQueue::take_resumed`] would return a table.
+    pub(super) fn has_resumed(&self) -> bool {
+        !self.resumed.is_empty()
+    }
+
+    /// Returns the tables that take ops again after an overflow. The caller must tell the peer of
+    /// each gap, and then call [`SendQueue::note_announced`].
+    pub(super) fn take_resumed(&mut self) -> Vec<TableId> {
+        mem::take(&mut self.resumed)
+    }
+
+    /// Notes that messages are queued which tell the peer of this number of `gaps`.
+    pub(super) fn note_announced(&mut self, gaps: usize) {
+        self.unannounced_gaps -= gaps;
+    }
+
+    /// Frees the large buffers of an empty queue.
+    pub(super) fn shrink(&mut self) {
+        debug_assert!(self.is_empty());
+        self.messages.shrink();
+        self.spare_buffers.truncate(MAX_LARGE_SPARE_BUFFERS);
+        self.spare_buffers.iter_mut().for_each(Packets::shrink);
+        self.turns = Turns::default();
+    }
+}
+
+/// Measures.
+impl SendQueue {
+    /// Returns the number of bytes that wait.
+    pub(super) fn len(&self) -> usize {
+        self.messages.len() + self.flow_bytes
+    }
+
+    /// Returns true if [`SendQueue::fill`] has nothing to do.
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty() && self.flows.is_empty()
+    }
+
+    /// Returns the number of bytes that wait in one flow.
+    pub(super) fn backlog(&self, id: FlowId) -> usize {
+        self.flows.get(&id).map_or(0, Flow::len)
+    }
+
+    /// Returns true if at least an average share of the waiting ops belongs to `table`.
+    pub(super) fn is_heavy_user(&self, table: TableId) -> bool {
+        self.backlog(FlowId::Ops(table)) * self.flows.len() >= self.droppable_bytes.max(1)
+    }
+
+    pub(super) fn tally(&self) -> Tally {
+        self.tally
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tombolo_wire::{PACKET_HEAD, packet, split_packet};
+
+    const CACHE: TableId = TableId(1);
+    const ROOMS: TableId = TableId(2);
+
+    /// The kind of a pong. The packets of the tests have letters in its place.
+    const PONG: u8 = 10;
+
+    /// Returns a function that writes a frame of the kind `label`, for a packet of `size` bytes.
+    fn frame(label: u8, size: usize) -> impl FnOnce(&mut Vec<u8>) {
+        move |out| {
+            let length = size - PACKET_HEAD - 4;
+            out.extend_from_slice(&(length as u32).to_le_bytes());
+            out.extend_from_slice(&vec![label; length]);
+        }
+    }
+
+    fn ops(label: u8, size: usize) -> Packet<'static> {
+        let mut bytes = Vec::new();
+        packet(&mut bytes, frame(label, size));
+        Packet::from(std::borrow::Cow::Owned(bytes))
+    }
+
+    /// A queue, and a peer that reads it over a thin link.
+    #[derive(Default)]
+    struct Wire {
+        queue: SendQueue,
+        incomplete: BTreeMap<u64, Vec<u8>>,
+        /// The labels of the complete packets, in the order of their arrival.
+        arrived: Vec<u8>,
+        bytes: usize,
+    }
+
+    impl Wire {
+        fn push_ops(&mut self, table: TableId, label: u8, count: usize, size: usize) {
+            let packet = ops(label, size);
+            (0..count).for_each(|_| self.queue.push_ops(table, &packet, 1));
+        }
+
+        fn step(&mut self) {
+            let mut out = Packets::default();
+            self.queue.fill(&mut out, MIN_TURN);
+            self.bytes += out.len();
+            while !out.is_empty() {
+                let (frames, size) = split_packet(out.front()).unwrap().unwrap();
+                self.receive(&frames[4..]);
+                out.consume(size);
+            }
+        }
+
+        fn receive(&mut self, frame: &[u8]) {
+            let Some(fragment) = Fragment::decode(frame).unwrap() else {
+                return self.arrived.push(frame[0]);
+            };
+            let bytes = self.incomplete.entry(fragment.packet).or_default();
+            bytes.extend_from_slice(fragment.bytes);
+            if let Some((frames, _)) = split_packet(bytes).unwrap() {
+                self.arrived.push(frames[4]);
+            }
+        }
+
+        /// Returns the number of bytes that pass until a packet with this label has arrived.
+        fn bytes_until(&mut self, label: u8) -> usize {
+            self.bytes = 0;
+            while !self.arrived.contains(&label) {
+                assert!(!self.queue.is_empty(), "{label} is lost");
+                self.step();
+            }
+            self.bytes
+        }
+
+        fn drain(&mut self) -> &[u8] {
+            while !self.queue.is_empty() {
+                self.step();
+            }
+            &self.arrived
+        }
+    }
+
+    #[test]
+    fn a_small_write_passes_many_ops_or_one_large_value_of_other_tables() {
+        for (tables, count, size) in [(1, 2_000, 1_000), (1, 1, 2_000_000), (40, 1, 100_000)] {
+            let mut wire = Wire::default();
+            (0..tables).for_each(|table| wire.push_ops(TableId(10 + table), b'c', count, size));
+            (0..2 * tables).for_each(|_| wire.step());
+            wire.push_ops(ROOMS, b'r', 1, 100);
+            assert!(wire.bytes_until(b'r') < 3 * MIN_TURN, "{tables} x {count} x {size}");
+            assert_eq!(wire.drain().len(), tables as usize * count + 1);
+        }
+    }
+
+    #[test]
+    fn two_backlogged_tables_get_equal_shares() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'c', 2_000, 1_000);
+        wire.push_ops(ROOMS, b'r', 1, 500_000);
+        assert!((950_000..1_050_000).contains(&wire.bytes_until(b'r')));
+    }
+
+    #[test]
+    fn a_flow_keeps_its_order_and_only_messages_overtake_it() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.push_ops(CACHE, b'b', 1, 100);
+        wire.step();
+        wire.queue.push(None, frame(b'M', 100_000));
+        wire.queue.push(None, frame(b'N', 100));
+        wire.push_ops(CACHE, b'c', 1, 20_000);
+        assert_eq!(wire.drain(), b"MNabc");
+    }
+
+    #[test]
+    fn a_piece_of_a_sync_follows_earlier_ops_and_does_not_delay_later_ones() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.queue.push(Some(FlowId::Sync(CACHE)), frame(b'P', 100));
+        wire.queue.push(Some(FlowId::Sync(CACHE)), frame(b'Q', 1_000_000));
+        wire.bytes_until(b'P');
+        wire.step();
+        wire.push_ops(CACHE, b'b', 1, 100);
+        assert_eq!(wire.drain(), b"aPbQ");
+    }
+
+    #[test]
+    fn a_pong_follows_the_earlier_ops_of_all_tables_but_no_later_ones() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 200_000);
+        wire.push_ops(ROOMS, b'r', 1, 100);
+        wire.queue.push_pong(1);
+        wire.bytes_until(b'r');
+        wire.push_ops(ROOMS, b's', 1, 1_000_000);
+        wire.push_ops(CACHE, b'b', 1, 200_000);
+        assert_eq!(wire.drain(), [b'r', b'a', PONG, b'b', b's']);
+    }
+
+    #[test]
+    fn an_overflow_drops_only_the_longest_table_and_holds_back_pongs() {
+        let mut wire = Wire::default();
+        wire.push_ops(CACHE, b'a', 1, 100_000);
+        wire.step();
+        wire.push_ops(CACHE, b'x', 82, 100_000);
+        wire.queue.push_pong(1);
+        // The table that crosses the limit is not the one that has filled the queue.
+        wire.push_ops(ROOMS, b'r', 4, 100_000);
+        assert_eq!(wire.queue.tally().overflows, 1);
+        wire.push_ops(CACHE, b'x', 1, 100);
+        assert_eq!(wire.drain(), b"arrrr");
+        assert_eq!(wire.queue.take_resumed(), [CACHE]);
+        wire.queue.push_pong(2);
+        assert!(wire.queue.is_empty(), "the peer does not know of the gap yet");
+        wire.queue.note_announced(1);
+        wire.push_ops(CACHE, b'b', 1, 100);
+        wire.queue.push_pong(3);
+        assert_eq!(wire.drain()[5..], [b'b', PONG]);
+    }
+
+    #[test]
+    fn a_large_packet_makes_room_for_the_ops_behind_it_but_not_without_bound() {
+        let mut wire = Wire::default();
+        let large = 2 * OPS_LIMIT;
+        let small = OPS_LIMIT / 16;
+        wire.push_ops(CACHE, b'a', 1, small);
+        wire.push_ops(CACHE, b'a', 1, large);
+        wire.push_ops(CACHE, b'a', 47, small);
+        assert_eq!(wire.queue.tally().overflows, 0);
+        assert_eq!(wire.queue.len(), OPS_LIMIT + 2 * large);
+        wire.push_ops(CACHE, b'a', 1, small);
+        assert_eq!((wire.queue.tally().overflows, wire.queue.len()), (1, 0));
+        assert!(wire.drain().is_empty() && wire.queue.has_resumed());
+        wire.push_ops(CACHE, b'a', 18, small);
+        assert_eq!(wire.queue.tally().overflows, 1);
+        wire.push_ops(CACHE, b'a', 1, small);
+        assert_eq!(wire.queue.tally().overflows, 2, "the room is gone with the large packet");
+    }
+}

@@ -1,0 +1,147 @@
+//! Links with little bandwidth: the bulk data of one table delays nothing else.
+//!
+//! No test measures a time. Each checks that a small write is done while the bulk is on its way.
+
+use crate::common::{PATIENCE, builder, equal, free_address, tables, until, value, whole, write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tombolo::raw::RawTable;
+use tombolo::{Ack, Node};
+use tombolo_core::TableId;
+
+const MB: usize = 1_000_000;
+
+/// The nodes `a` and `b`, whose connections carry about 4 Mbit/s until they are widened.
+struct ThinLink {
+    nodes: Vec<Node>,
+    is_thin: Arc<AtomicBool>,
+}
+
+impl ThinLink {
+    async fn start() -> ThinLink {
+        let is_thin = Arc::new(AtomicBool::new(true));
+        let mut nodes: Vec<Node> = Vec::new();
+        for name in ["a", "b"] {
+            let address = free_address();
+            let relay = relay(address, Arc::clone(&is_thin)).to_string();
+            let join: Vec<String> = nodes.iter().map(|node| node.status().address).collect();
+            let node = builder(name).listen(address).advertise(&relay).join(join);
+            nodes.push(node.start().await.unwrap());
+        }
+        whole(&nodes).await;
+        ThinLink { nodes, is_thin }
+    }
+
+    /// Returns the number of bytes that `b` has received on its present link.
+    fn received(&self) -> usize {
+        self.nodes[1].status().links.first().map_or(0, |link| link.bytes_in as usize)
+    }
+
+    async fn until_bulk_arrives(&self) {
+        until("the bulk begins to arrive", || self.received() > 100_000).await;
+    }
+
+    /// Checks that most of the bulk was still on its way, and that all of it arrives.
+    async fn finish(&self, bulk: &[RawTable]) {
+        assert!(self.received() < 2 * MB, "{} bytes came first", self.received());
+        self.is_thin.store(false, Relaxed);
+        equal(bulk).await;
+    }
+}
+
+/// Returns a socket that buffers little, so that the backlog stays with the sender.
+fn small_socket() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(32 << 10).unwrap();
+    socket
+}
+
+fn relay(target: SocketAddr, is_thin: Arc<AtomicBool>) -> SocketAddr {
+    let socket = small_socket();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(16).unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((near, _)) = listener.accept().await {
+            let Ok(far) = small_socket().connect(target).await else { continue };
+            let (near_in, near_out) = near.into_split();
+            let (far_in, far_out) = far.into_split();
+            tokio::spawn(pass(near_in, far_out, Arc::clone(&is_thin)));
+            tokio::spawn(pass(far_in, near_out, Arc::clone(&is_thin)));
+        }
+    });
+    address
+}
+
+async fn pass(mut from: OwnedReadHalf, mut into: OwnedWriteHalf, is_thin: Arc<AtomicBool>) {
+    let mut bytes = vec![0; 16 << 10];
+    while let Ok(count @ 1..) = from.read(&mut bytes).await {
+        if is_thin.load(Relaxed) {
+            tokio::time::sleep(Duration::from_micros(2 * count as u64)).await;
+        }
+        if into.write_all(&bytes[..count]).await.is_err() {
+            break;
+        }
+    }
+}
+
+fn fill(table: &RawTable, count: usize, size: usize) {
+    let value = vec![7; size];
+    for key in 0..count {
+        table.insert(&key.to_be_bytes(), &value, None).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_passes_the_burst_or_the_large_value_of_another_table() {
+    for (count, size) in [(500, 10_000), (1, 5 * MB)] {
+        let link = ThinLink::start().await;
+        let cache = tables(&link.nodes, "cache").await;
+        let rooms = tables(&link.nodes, "rooms").await;
+        fill(&cache[0], count, size);
+        link.until_bulk_arrives().await;
+        write(&rooms[0], b"lobby", b"ada").await;
+        assert_eq!(value(&rooms[1], b"lobby").unwrap(), b"ada");
+        link.finish(&cache).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overflow_costs_another_table_no_op() {
+    let link = ThinLink::start().await;
+    let cache = tables(&link.nodes, "cache").await;
+    let rooms = tables(&link.nodes, "rooms").await;
+    fill(&cache[0], 80, 100_000);
+    let receipt = rooms[0].insert(b"lobby", b"ada", None).unwrap();
+    fill(&cache[0], 80, 100_000);
+    assert!(link.nodes[0].status().links[0].overflows > 0);
+    let acked = rooms[0].acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();
+    assert_eq!(*acked.by, ["b"]);
+    link.finish(&cache).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_sync_delays_neither_a_small_sync_nor_new_writes_to_its_table() {
+    for (count, size) in [(500, 10_000), (1, 5 * MB)] {
+        let link = ThinLink::start().await;
+        // The large table is the one that comes first in the order of the ids.
+        let mut names = ["one", "two"];
+        names.sort_by_key(|name| TableId::of(name));
+        let large = tables(&link.nodes, names[0]).await;
+        let small = tables(&link.nodes, names[1]).await;
+        link.nodes[0].admin().cut("b").unwrap();
+        fill(&large[0], count, size);
+        fill(&small[0], 10, 10_000);
+        link.nodes[0].admin().heal();
+        link.until_bulk_arrives().await;
+        equal(&small).await;
+        large[0].insert(b"new", b"value", None).unwrap();
+        until("the new write is there", || value(&large[1], b"new").is_some()).await;
+        link.finish(&large).await;
+    }
+}
