@@ -241,9 +241,12 @@ impl SyncEnd {
 pub enum AtomicMessage {
     /// The sender's copy of the table is open for writes, so the sender may become leader.
     Ready,
-    /// The sender's copy was closed when the receiver's copy was open. The sender executes no
-    /// request until it has merged, so the receiver need not wait for the sender.
-    Defer,
+    /// Says whether the sender waits for its merge with the receiver. If so, the receiver need not
+    /// wait, and may count the sender for its majority.
+    Defer {
+        /// True if the sender's side executes no request until the merge has ended.
+        defers: bool,
+    },
     /// The sender and the other nodes of its side have the writes that the receiver had when the two
     /// met. Two nodes choose a common leader once each has sent this message.
     CaughtUp {

@@ -204,12 +204,20 @@ impl World {
         self.sight(Sight::Answered);
     }
 
+    /// Returns true if `leader` and `other` are still merging, and `other` may have a leader of its
+    /// own meanwhile. A copy that has just opened has none.
+    fn may_lead_apart(&self, leader: usize, other: usize, table: TableId) -> bool {
+        let [leader, other] = [leader, other].map(|at| &self.procs[at]);
+        leader.node.is_merging_with(table, other.incarnation)
+            && !other.node.awaits_first_merge(table, leader.incarnation)
+    }
+
     /// Checks rule 12: a request is executed at most once, on whatever island. Of two inserts of
     /// the same new key in one island, the second sees the first.
     ///
     /// An island is recognised by its links: if the leader is linked in both directions with every
-    /// running process, and has ended its merge with each, the leader must know every write that
-    /// any of them has. In a zonal table
+    /// running process, and none of them may have another leader, the leader must know every write
+    /// that any of them has. In a zonal table
     /// that holds for each site, and the writes that its clients have asked for.
     fn check_served(&self, process: usize, table: TableId, id: RequestId, by: Dot) -> Checked {
         let invariant = Invariant::ExecutedOnce;
@@ -228,7 +236,7 @@ impl World {
             both.is_some_and(|(one, two)| one == two)
                 && carries(process, other)
                 && carries(other, process)
-                && !self.procs[process].node.is_merging_with(table, self.procs[other].incarnation)
+                && !self.may_lead_apart(process, other, table)
         });
         // An asker that has ended is no part of `whole`, and may have lost its leader or its table.
         let has_ended = !self.procs[self.by_incarnation[&id.origin]].alive;
@@ -263,7 +271,14 @@ impl World {
                     let log = self.oracle.logs.get(&table).and_then(|log| log.find(*dot));
                     log.is_some_and(|op| op.expires.is_none() && self.procs[at].holds(table, op))
                 };
-                let hidden = has(process, *dot);
+                // The write of an ended process may return with a snapshot, for which no leader
+                // waits.
+                let is_merging = |at: usize| {
+                    self.procs[process].node.is_merging_with(table, self.procs[at].incarnation)
+                };
+                let is_restored = !self.procs[self.by_incarnation[&dot.origin]].alive
+                    && near.iter().all(|at| !has(*at, *dot) || is_merging(*at));
+                let hidden = has(process, *dot) || is_restored;
                 if !hidden && near.iter().any(|at| has(*at, *dot) && live(*at)) {
                     let text = format!("{by:?} expected nothing, and {dot:?} is there");
                     return Err(Violation { invariant, slots: slots(), text });

@@ -35,7 +35,10 @@ const LEAST_REMEMBERED: usize = LEAST_DOT + Answered::LEAST + 1;
 pub(crate) fn write_atomic(out: &mut Vec<u8>, body: &AtomicMessage) {
     match body {
         AtomicMessage::Ready => out.push(READY),
-        AtomicMessage::Defer => out.push(DEFER),
+        AtomicMessage::Defer { defers } => {
+            out.push(DEFER);
+            write::flag(out, *defers);
+        }
         AtomicMessage::CaughtUp { wants_reply } => {
             out.push(CAUGHT_UP);
             write::flag(out, *wants_reply);
@@ -76,7 +79,7 @@ pub(crate) fn read_atomic(reader: &mut Reader<'_>) -> Read<AtomicMessage> {
     reader.rename("serial");
     match reader.u8("what")? {
         READY => Ok(AtomicMessage::Ready),
-        DEFER => Ok(AtomicMessage::Defer),
+        DEFER => Ok(AtomicMessage::Defer { defers: reader.flag("defers")? }),
         CAUGHT_UP => Ok(AtomicMessage::CaughtUp { wants_reply: reader.flag("wants reply")? }),
         FOLLOWING => read_following(reader).map(AtomicMessage::Following),
         RELAYED => {

@@ -92,7 +92,8 @@ impl fmt::Display for AtomicMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             AtomicMessage::Ready => f.write_str("my copy is open"),
-            AtomicMessage::Defer => f.write_str("I wait for our merge"),
+            AtomicMessage::Defer { defers: true } => f.write_str("I wait for our merge"),
+            AtomicMessage::Defer { defers: false } => f.write_str("I no longer wait for our merge"),
             AtomicMessage::CaughtUp { .. } => f.write_str("my side has caught up"),
             AtomicMessage::Following(following) => match &following.route {
                 Some(route) => {

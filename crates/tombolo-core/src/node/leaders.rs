@@ -5,7 +5,7 @@ use super::context::Context;
 use super::event::{Effect, Effects};
 use super::host::Tables;
 use super::leadership::{Leadership, Surroundings};
-use super::merging::{Outbox, PeerMerges};
+use super::merging::{MergingNode, Outbox, PeerMerges};
 use super::replication::{Replicated, Replication};
 use super::requests::{Requests, Witness};
 use crate::atomic::{Asking, Reply, RequestId};
@@ -19,6 +19,7 @@ use crate::sync::Aim;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 /// The leaders of all tables, and this node's requests to them.
 #[derive(Default, Debug)]
@@ -205,14 +206,32 @@ impl Leaders {
         self.tables[&table].merges.merging()
     }
 
-    /// Returns true if `peer` has served a table without this node, and their merge has not ended.
-    pub(super) fn is_on_other_side(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
-        self.tables.values().any(|Led { table, leadership, merges, .. }| {
+    /// Returns true if `peer` may serve a table without this node, or may be about to join a side
+    /// that does.
+    pub(super) fn is_on_other_side(&self, peer: Incarnation) -> bool {
+        // A peer that waits in one table takes no clients, whatever it does in the other tables.
+        let defers = self.tables.values().any(|led| led.merges.is_deferred_to_by(peer));
+        self.tables.values().any(|Led { leadership, merges, .. }| {
+            // Such a peer counts for the side that it waits for, but not for two sides.
+            let serves = |it| merges.is_other_side(it, leadership) && !(defers && it == peer);
+            merges.merging().any(|it| it == peer) && merges.merging().any(serves)
+        })
+    }
+
+    /// Returns true if this node waits for a merge, while another side serves the table.
+    pub(super) fn defers(&self, cx: &Context<impl Tables>) -> bool {
+        self.tables.values().any(|Led { table, merges, .. }| {
             // A table that is created while the node runs opens a little later on some nodes. They
             // must not lose their majority for that moment.
-            let has_restarted = merges.defers_to(peer) && !cx.catalog[*table].is_late;
-            has_restarted || merges.is_other_side(peer, leadership)
+            let is_new = cx.catalog[*table].is_late
+                && merges.merging().any(|peer| merges.awaits_first_merge(peer));
+            merges.defers() && !is_new
         })
+    }
+
+    /// Returns true if this node has never had a leader of `table`, and waits to merge with `peer`.
+    pub(super) fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
+        self.tables[&table].merges.awaits_first_merge(peer)
     }
 
     /// Takes the steps that follow from time and from a change of links, routes or tables.
@@ -275,7 +294,7 @@ impl Led {
     ) {
         match body {
             AtomicMessage::Ready => self.leadership.on_ready(from),
-            AtomicMessage::Defer => self.merges.on_defer(from),
+            AtomicMessage::Defer { defers } => self.merges.on_defer(from, defers),
             AtomicMessage::CaughtUp { wants_reply } => {
                 if self.merges.on_caught_up(from) && wants_reply {
                     let reply = AtomicMessage::CaughtUp { wants_reply: false };
@@ -426,7 +445,8 @@ impl Led {
             let side = self.side(cx);
             let Led { table, merges, leadership, .. } = self;
             cx.catalog.with(*table, |table| {
-                merges.advance(table, is_open, &side, replicated, leadership, &mut outbox);
+                let node = MergingNode { table, is_open, side: &side, replicated, leadership };
+                merges.advance(&node, &mut outbox);
             });
         }
         for (to, message) in outbox {
@@ -475,7 +495,9 @@ impl Led {
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
-        let awaited = self.merges.awaited(leadership);
+        let merging = self.merges.merging();
+        let awaited: Vec<_> =
+            merging.filter(|it| self.merges.is_awaited(*it, leadership)).collect();
         leadership.settle(now, peers, doubted, &awaited, asking);
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));

@@ -101,6 +101,15 @@ impl Leadership {
         self.mine.lease && self.leads()
     }
 
+    /// Returns true if this node has a leader that executes requests, as far as this node knows.
+    pub(super) fn is_served(&self) -> bool {
+        match self.mine.route.as_ref().map(|route| route.path[0]) {
+            _ if self.leads() => self.mine.lease,
+            Some(leader) => self.heard.get(&leader).is_none_or(|it| it.following.lease),
+            None => false,
+        }
+    }
+
     /// Returns true if this node has chosen itself, even if it may not execute requests yet.
     pub(super) fn leads(&self) -> bool {
         self.mine.route.as_ref().is_some_and(|route| route.parent().is_none())

@@ -18,14 +18,14 @@
 //! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
 //!   and is not larger than the peer's side. In the example, A waits unless a client wrote to A.
 //! - **A copy that was not open when the link came up waits,** because it has never had a leader.
-//!   It does not wait for a peer that has sent [`AtomicMessage::Defer`], the promise to wait in its
-//!   turn. A node defers only while its copy is closed and the peer's copy is open, so two nodes
-//!   never defer to each other.
 //!
-//! Both waits end when the first of the awaited peers has merged. The node then belongs to that
-//! peer's side, and may even lead it, so a slow merge with a third node must not stop the node.
+//! Both waits end once the node has merged with a side that serves. The node may even lead that
+//! side, so a slow merge with a third node must not stop the node.
 //!
-//! Invariant: a leader never waits for the transfer to or from a node that is merely behind it.
+//! A node that waits for a peer which does not wait in turn *defers* to the peer, and says so with
+//! [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node for its majority.
+//!
+//! Invariant: a leader never waits for the transfer to a node that is merely behind it.
 
 use super::leadership::Leadership;
 use super::replication::Replicated;
@@ -51,9 +51,9 @@ pub(super) struct PeerMerges {
     /// The peers that have sent `CaughtUp`. The message can arrive before this node replicates the
     /// table with the peer, for example while the merge is still blocked here.
     caught_up: BTreeSet<Incarnation>,
-    /// The peers that have sent `Defer`.
+    /// The peers that defer to this node.
     deferring: BTreeSet<Incarnation>,
-    /// True once this node has merged with a peer that it had deferred to.
+    /// True once this node has merged with a peer whose copy opened before its own.
     has_joined_side: bool,
 }
 
@@ -61,6 +61,11 @@ pub(super) struct PeerMerges {
 struct MergingPeer {
     stage: MergeStage,
     role: MergeRole,
+    /// True if the peer was last told that this node defers.
+    is_deferred_to: bool,
+    /// This node's writes after its latest merge with a third side, if one has ended since the two
+    /// nodes met. The peer's `CaughtUp` may be older, and then says nothing about these writes.
+    writes_of_third_side: Option<VersionVector>,
 }
 
 /// How far this node's side has got with the writes of a merging peer.
@@ -75,18 +80,25 @@ enum MergeStage {
 }
 
 /// What this node was when it met a merging peer. That decides whether it waits for the merge.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(PartialEq, Debug)]
 enum MergeRole {
     /// This copy was not open.
     Closed,
-    /// This copy was not open, and this node has sent `Defer`.
-    Deferred,
+    /// This copy was not open, and the peer's copy opened first. Two nodes never both have this
+    /// role, so they never defer to each other.
+    OpenedLater,
     /// This copy was open, and the peer has not yet said which writes it has.
     Undecided,
-    /// This copy was open, and had no write that the peer lacked.
-    Behind,
+    /// This copy was open, and had no write that the peer lacked. It lacked these writes.
+    Behind(VersionVector),
     /// This copy was open, and its side goes on with its own leader.
     Independent,
+}
+
+impl MergeRole {
+    fn was_closed(&self) -> bool {
+        matches!(self, MergeRole::Closed | MergeRole::OpenedLater)
+    }
 }
 
 impl PeerMerges {
@@ -100,35 +112,42 @@ impl PeerMerges {
         self.merging.keys().copied()
     }
 
-    /// Returns the merging peers that keep this node from granting its lease, or from executing
-    /// requests if it leads.
-    pub(super) fn awaited(&self, leadership: &Leadership) -> Vec<Incarnation> {
-        let is_awaited = |peer: &Incarnation| match self.merging[peer].role {
-            MergeRole::Closed | MergeRole::Deferred => {
-                !self.has_joined_side && !self.deferring.contains(peer)
+    /// Returns true if `peer` is merging, and keeps this node from granting its lease, or from
+    /// executing requests if it leads.
+    pub(super) fn is_awaited(&self, peer: Incarnation, leadership: &Leadership) -> bool {
+        match self.merging.get(&peer).map(|it| &it.role) {
+            Some(MergeRole::Closed | MergeRole::OpenedLater) => {
+                !self.has_joined_side && !self.deferring.contains(&peer)
             }
             // A follower may see only a part of its side, so the leader decides for all.
-            MergeRole::Undecided | MergeRole::Behind => {
-                leadership.leads() && self.is_other_side(*peer, leadership)
+            Some(MergeRole::Undecided | MergeRole::Behind(_)) => {
+                leadership.leads() && self.is_other_side(peer, leadership)
             }
-            MergeRole::Independent => false,
-        };
-        self.merging().filter(is_awaited).collect()
+            Some(MergeRole::Independent) | None => false,
+        }
     }
 
-    /// Returns true if `peer` is merging, and both copies were open when the nodes met. Each node
-    /// may then execute requests without the other.
+    /// Returns true if `peer` is merging, and each of the two nodes may have executed requests
+    /// without the other.
     pub(super) fn is_other_side(&self, peer: Incarnation, leadership: &Leadership) -> bool {
-        let was_open =
-            |it: &MergingPeer| !matches!(it.role, MergeRole::Closed | MergeRole::Deferred);
-        self.merging.get(&peer).is_some_and(was_open)
+        self.merging.get(&peer).is_some_and(|it| !it.role.was_closed() || self.has_joined_side)
             && leadership.is_ready(peer)
             && !self.deferring.contains(&peer)
     }
 
-    /// Returns true if this node has deferred to `peer`, and their merge has not ended.
-    pub(super) fn defers_to(&self, peer: Incarnation) -> bool {
-        self.merging.get(&peer).is_some_and(|it| it.role == MergeRole::Deferred)
+    /// Returns true if this node waits for its merge with a peer that serves meanwhile.
+    pub(super) fn defers(&self) -> bool {
+        self.merging.values().any(|it| it.is_deferred_to)
+    }
+
+    /// Returns true if `peer` is merging, and waits for that merge.
+    pub(super) fn is_deferred_to_by(&self, peer: Incarnation) -> bool {
+        self.merging.contains_key(&peer) && self.deferring.contains(&peer)
+    }
+
+    /// Returns true if this node has never had a leader, and waits for its merge with `peer`.
+    pub(super) fn awaits_first_merge(&self, peer: Incarnation) -> bool {
+        !self.has_joined_side && self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
     }
 
     /// Forgets a peer that no longer replicates the table with this node.
@@ -142,10 +161,15 @@ impl PeerMerges {
     /// Makes `peer` a merging peer, unless it is known already. `was_open` is true if this node's
     /// copy was open when the two nodes began to replicate the table.
     pub(super) fn meet(&mut self, peer: Incarnation, was_open: bool) {
-        if !self.merged.contains(&peer) {
-            let role = if was_open { MergeRole::Undecided } else { MergeRole::Closed };
-            self.merging.entry(peer).or_insert(MergingPeer { stage: MergeStage::Syncing, role });
+        if self.merged.contains(&peer) {
+            return;
         }
+        self.merging.entry(peer).or_insert(MergingPeer {
+            stage: MergeStage::Syncing,
+            role: if was_open { MergeRole::Undecided } else { MergeRole::Closed },
+            is_deferred_to: false,
+            writes_of_third_side: None,
+        });
     }
 
     /// Counts a peer in another site of a zonal table as merged. The two never share a leader, so
@@ -158,9 +182,13 @@ impl PeerMerges {
         }
     }
 
-    /// Notes the peer's promise to execute no request before the merge has ended.
-    pub(super) fn on_defer(&mut self, peer: Incarnation) {
-        self.deferring.insert(peer);
+    /// Notes that `peer` executes no request before the merge has ended, or takes that back.
+    pub(super) fn on_defer(&mut self, peer: Incarnation, defers: bool) {
+        if defers {
+            self.deferring.insert(peer);
+        } else {
+            self.deferring.remove(&peer);
+        }
     }
 
     /// Notes that the side of `peer` has this node's writes. Returns true if this node has caught
@@ -172,87 +200,131 @@ impl PeerMerges {
     }
 
     /// Moves each merging peer on as far as the syncs, the reports and its messages allow.
-    /// `is_open` is true if this node's copy is open. `side` has the merged peers of this site.
-    pub(super) fn advance<S: Store>(
-        &mut self,
-        table: &Table<S>,
-        is_open: bool,
-        side: &BTreeSet<Incarnation>,
-        replicated: &Replicated,
-        leadership: &Leadership,
-        outbox: &mut Outbox,
-    ) {
-        let other_side = self.merging().filter(|it| self.is_other_side(*it, leadership)).count();
-        let is_larger = side.len() + 1 > other_side && other_side > 0;
-        for (&peer, MergingPeer { stage, role }) in &mut self.merging {
-            let is_synced = replicated.is_synced_with(peer);
-            let checkpoint = table.checkpoint(peer);
-            // The first message of a sync response is also a report of the peer's writes.
-            let has_reported =
-                is_synced || !matches!(checkpoint, Checkpoint::Asked | Checkpoint::Closed);
-            let reported = || table.reported(peer).map(|(seen, _)| seen).unwrap_or_default();
-            *role = match *role {
-                MergeRole::Closed if !is_open && leadership.is_ready(peer) => {
-                    outbox.push((peer, AtomicMessage::Defer));
-                    MergeRole::Deferred
-                }
-                MergeRole::Undecided | MergeRole::Behind if is_larger => MergeRole::Independent,
-                MergeRole::Undecided if has_reported => match reported().includes(&table.seen()) {
-                    true => MergeRole::Behind,
-                    false => MergeRole::Independent,
-                },
-                unchanged => unchanged,
-            };
-            if *stage == MergeStage::Syncing && is_synced && table.is_current(peer) {
-                let reported = reported();
-                let here = |(origin, seq): (_, u64)| (origin, seq.min(table.seen_of(origin)));
-                *stage = MergeStage::Spreading(reported.iter().map(here).collect());
-            }
-            if let MergeStage::Spreading(writes) = stage
-                && has_spread(writes, table, side, leadership)
-            {
-                *stage = MergeStage::CaughtUp;
+    pub(super) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
+        for peer in self.merging().collect::<Vec<_>>() {
+            let it = self.merging.get_mut(&peer).expect("the peer is merging");
+            if it.advance_stage(peer, node) {
                 // An earlier `CaughtUp` of the peer is lost if a blocked merge has come between.
                 let wants_reply = !self.caught_up.contains(&peer);
                 outbox.push((peer, AtomicMessage::CaughtUp { wants_reply }));
             }
+            if it.stage == MergeStage::CaughtUp && self.caught_up.contains(&peer) {
+                self.end_merge(peer, node);
+            }
         }
-        self.end_merges(leadership);
+        let others = self.merging().filter(|it| self.is_other_side(*it, node.leadership)).count();
+        let is_larger = (1..=node.side.len()).contains(&others);
+        for (&peer, it) in &mut self.merging {
+            it.advance_role(peer, node, is_larger);
+            let may_serve = node.leadership.is_ready(peer) && !self.deferring.contains(&peer);
+            let defers = match &it.role {
+                MergeRole::OpenedLater => !self.has_joined_side,
+                // If neither side lacks anything, both wait, and the merge takes no time.
+                MergeRole::Behind(missed) => {
+                    may_serve && !missed.is_empty() && !node.leadership.is_served()
+                }
+                MergeRole::Closed | MergeRole::Undecided | MergeRole::Independent => false,
+            };
+            if core::mem::replace(&mut it.is_deferred_to, defers) != defers {
+                outbox.push((peer, AtomicMessage::Defer { defers }));
+            }
+        }
     }
 
-    /// Turns the peers into merged ones with which both nodes have caught up.
-    fn end_merges(&mut self, leadership: &Leadership) {
-        let has_ended = |peer: &Incarnation| {
-            self.merging[peer].stage == MergeStage::CaughtUp && self.caught_up.contains(peer)
-        };
-        for peer in self.merging().filter(has_ended).collect::<Vec<_>>() {
-            self.has_joined_side |= self.defers_to(peer);
-            if self.is_other_side(peer, leadership) {
-                for other in self.merging.values_mut() {
-                    if matches!(other.role, MergeRole::Undecided | MergeRole::Behind) {
-                        other.role = MergeRole::Independent;
-                    }
-                }
+    /// Turns `peer` into a merged peer, because both nodes have caught up.
+    fn end_merge<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) {
+        let ended = self.merging.remove(&peer).expect("the peer is merging");
+        self.merged.insert(peer);
+        self.has_joined_side |= ended.role == MergeRole::OpenedLater;
+        if !ended.role.was_closed() && node.leadership.is_ready(peer) {
+            for other in self.merging.values_mut() {
+                other.writes_of_third_side = Some(node.table.seen());
             }
-            self.merging.remove(&peer);
-            self.merged.insert(peer);
         }
     }
 }
 
-/// Returns true if this node's leader, and each peer of its `side` with an open copy, has reported
-/// `writes`.
-///
-/// The leader would stop to fetch them otherwise. A follower needs them too, because it hands a
-/// reply to its client only when it has all earlier writes of the leader that replied.
-fn has_spread<S: Store>(
-    writes: &VersionVector,
-    table: &Table<S>,
-    side: &BTreeSet<Incarnation>,
-    leadership: &Leadership,
-) -> bool {
-    let leader = leadership.following().route.as_ref().map(|route| route.path[0]);
-    let open = side.iter().copied().filter(|peer| leadership.is_ready(*peer));
-    let mut nodes = open.chain(leader).filter(|node| *node != table.me());
-    nodes.all(|node| table.reported(node).unwrap_or_default().0.includes(writes))
+impl MergingPeer {
+    /// Moves on the stage of the merge with `peer`. Returns true if `CaughtUp` is due now.
+    fn advance_stage<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) -> bool {
+        let MergingNode { table, replicated, .. } = node;
+        if self.stage == MergeStage::Syncing
+            && replicated.is_synced_with(peer)
+            && table.is_current(peer)
+        {
+            let here = |(origin, seq): (_, u64)| (origin, seq.min(table.seen_of(origin)));
+            self.stage = MergeStage::Spreading(node.reported(peer).iter().map(here).collect());
+        }
+        let MergeStage::Spreading(writes) = &self.stage else { return false };
+        let third = self.writes_of_third_side.as_ref();
+        let has_caught_up =
+            node.has_spread(writes) && third.is_none_or(|it| node.reported(peer).includes(it));
+        if has_caught_up {
+            self.stage = MergeStage::CaughtUp;
+        }
+        has_caught_up
+    }
+
+    /// Decides whether this node waits for `peer`. `is_larger` is true if this node's side has more
+    /// nodes than the other sides together.
+    fn advance_role<S: Store>(
+        &mut self,
+        peer: Incarnation,
+        node: &MergingNode<'_, S>,
+        is_larger: bool,
+    ) {
+        let table = node.table;
+        let is_ahead = || !node.reported(peer).includes(&table.seen());
+        // The first message of a sync response is also a report of the peer's writes.
+        let has_reported = node.replicated.is_synced_with(peer)
+            || !matches!(table.checkpoint(peer), Checkpoint::Asked | Checkpoint::Closed);
+        self.role = match &self.role {
+            MergeRole::Closed if !node.is_open && node.leadership.is_ready(peer) => {
+                MergeRole::OpenedLater
+            }
+            MergeRole::Undecided | MergeRole::Behind(_) if is_larger => MergeRole::Independent,
+            MergeRole::Undecided if has_reported && is_ahead() => MergeRole::Independent,
+            MergeRole::Undecided if has_reported => {
+                MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
+            }
+            // A merge with another node has brought the missed writes, or those of a third side.
+            MergeRole::Behind(missed)
+                if self.writes_of_third_side.is_some()
+                    && (table.origins().covers_all(missed) || is_ahead()) =>
+            {
+                MergeRole::Independent
+            }
+            _ => return,
+        };
+    }
+}
+
+/// The state of this node that its merges depend on.
+pub(super) struct MergingNode<'a, S> {
+    pub(super) table: &'a Table<S>,
+    /// True if this node's copy of the table is open.
+    pub(super) is_open: bool,
+    /// The merged peers with which this node chooses a leader.
+    pub(super) side: &'a BTreeSet<Incarnation>,
+    pub(super) replicated: &'a Replicated,
+    pub(super) leadership: &'a Leadership,
+}
+
+impl<S: Store> MergingNode<'_, S> {
+    /// The writes that `node` has reported.
+    fn reported(&self, node: Incarnation) -> VersionVector {
+        self.table.reported(node).map(|(seen, _)| seen).unwrap_or_default()
+    }
+
+    /// Returns true if this node's leader, and each peer of its side with an open copy, has
+    /// reported `writes`.
+    ///
+    /// The leader would stop to fetch them otherwise. A follower needs them too, because it hands a
+    /// reply to its client only when it has all earlier writes of the leader that replied.
+    fn has_spread(&self, writes: &VersionVector) -> bool {
+        let leader = self.leadership.following().route.as_ref().map(|route| route.path[0]);
+        let open = self.side.iter().copied().filter(|peer| self.leadership.is_ready(*peer));
+        let mut nodes = open.chain(leader).filter(|node| *node != self.table.me());
+        nodes.all(|node| self.reported(node).includes(writes))
+    }
 }

@@ -93,3 +93,18 @@ fn a_restarted_node_does_not_stop_the_leader_that_lacks_its_snapshot() {
         ";
     scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}"));
 }
+
+/// The nodes 0 and 1 were cut off separately, and merge with each other first.
+#[test]
+fn two_nodes_that_have_missed_writes_do_not_end_each_others_wait() {
+    let cuts = (0..2).flat_map(|a| (a + 1..5).map(move |b| format!("cut {a} {b}\n")));
+    let start = "declare policy=newest consistency=ordered\nstart all\nlink all\nwait 100\n";
+    let mut script: String = [start.to_owned()].into_iter().chain(cuts).collect();
+    script += "wait 200\nclaim 2 k v\nwait 50\n";
+    for peer in [2, 3] {
+        script += &format!("heal 0 {peer}\nlink 0 {peer}\ncome 0 {peer} begun\n");
+        script += &format!("hold {peer} 0 messages 500\n");
+    }
+    script += "heal 0 1\nwait 100\nfails leads 0\nfails leads 1\nleads 2\nwhole";
+    scenario(5, &script);
+}

@@ -504,7 +504,7 @@ fn serial(body: AtomicMessage) -> Message {
 #[test]
 fn lease_messages() {
     check(serial(AtomicMessage::Ready), "0a000000 0d a100000000000000 01");
-    check(serial(AtomicMessage::Defer), "0a000000 0d a100000000000000 08");
+    check(serial(AtomicMessage::Defer { defers: true }), "0b000000 0d a100000000000000 08 01");
     let caught_up = AtomicMessage::CaughtUp { wants_reply: true };
     check(serial(caught_up), "0b000000 0d a100000000000000 09 01");
     let leader = NodeId { name: "a".into(), started: 1 };

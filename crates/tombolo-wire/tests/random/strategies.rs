@@ -129,7 +129,7 @@ fn following() -> impl Strategy<Value = Following> {
 fn atomic_message() -> impl Strategy<Value = AtomicMessage> {
     prop_oneof![
         Just(AtomicMessage::Ready),
-        Just(AtomicMessage::Defer),
+        any::<bool>().prop_map(|defers| AtomicMessage::Defer { defers }),
         any::<bool>().prop_map(|wants_reply| AtomicMessage::CaughtUp { wants_reply }),
         following().prop_map(AtomicMessage::Following),
         (path(), number(), relayable()).prop_map(|(path, serial, body)| {

@@ -52,6 +52,10 @@ impl Node {
                        most nodes of its cluster since. If they are gone, restart it with --begin";
             return Some(why.to_owned());
         }
+        if engine.driver().lock_for(None).defers_to_other_side() {
+            engine.membership().note_cut_off();
+            return Some("this node is catching up with writes that it has missed".to_owned());
+        }
         let mut electorate = voters.unwrap_or_else(|| self.possibly_running(site.as_deref()));
         electorate.sort();
         let absent = engine.membership().absent_majority(

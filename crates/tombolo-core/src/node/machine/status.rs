@@ -67,7 +67,19 @@ impl<T: Tables> Node<T> {
     /// merge of the two sides has not ended. The peer must not count for a majority, because each
     /// side may have a leader of its own.
     pub fn is_on_other_side(&self, peer: Incarnation) -> bool {
-        self.leaders.is_on_other_side(&self.cx, peer)
+        self.leaders.is_on_other_side(peer)
+    }
+
+    /// Returns true if this node executes no requests of some table until it has merged with a side
+    /// that does. Clients belong on that side, which counts this node for its majority.
+    pub fn defers_to_other_side(&self) -> bool {
+        self.leaders.defers(&self.cx)
+    }
+
+    /// Returns true if this node's copy of `table` was not open when it met `peer`, and the node has
+    /// not merged with any side since. Such a node has never executed a request of the table.
+    pub fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
+        self.cx.catalog.has(table) && self.leaders.awaits_first_merge(table, peer)
     }
 
     /// Returns true if `peer` replicates `table`, but does not take part in the choice of its leader
