@@ -94,7 +94,7 @@ impl Plan {
         actions.extend((is_about_tables && percent(30)).then_some(&Action::Failovers));
         let prefers_merging = !is_about_tables && percent(35);
         actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
-        actions.extend((!is_about_tables && percent(15)).then_some(&Action::DetectFault));
+        actions.extend((!is_about_tables && percent(35)).then_some(&Action::DetectFault));
         let mut plan = Plan {
             nodes,
             disks: if percent(15) { nodes.min(3) } else { nodes },
