@@ -128,7 +128,10 @@ impl Process {
         }
         // One heap has the records of all processes. This turns the own part into the rest of it,
         // and back again.
-        let switch = || self.records.store(self.own_records(allocated_records()), Relaxed);
+        let switch = || {
+            let other_part = allocated_records().wrapping_sub(self.records.load(Relaxed));
+            self.records.store(other_part, Relaxed);
+        };
         switch();
         let result = tombolo_platform::enter(self, step);
         switch();
@@ -203,7 +206,10 @@ impl Platform for Process {
     }
 
     fn own_records(&self, allocated: usize) -> usize {
-        allocated.wrapping_sub(self.records.load(Relaxed))
+        // Records are freed some time after their removal, perhaps while another process runs. The
+        // share of that process can then be negative, which must not look like full memory.
+        usize::try_from(allocated.wrapping_sub(self.records.load(Relaxed)).cast_signed())
+            .unwrap_or(0)
     }
 }
 
