@@ -2,6 +2,7 @@
 //!
 //! The simulator of whole nodes [`run`]s many machines. A [`simulated!`] test has one.
 
+pub mod bandwidth;
 pub mod chance;
 pub mod disk;
 pub mod machine;
@@ -62,6 +63,7 @@ pub fn digest() -> u64 {
 /// have one run at a time.
 pub fn run(tick: Duration, delay: Duration, director: impl FnOnce(&'static Process) -> Local) {
     NOW.store(0, Relaxed);
+    bandwidth::clear();
     network::clear();
     socket::clear();
     let outside = Process::new(Machine::new("client", 250, Duration::ZERO));
@@ -89,6 +91,7 @@ fn step_through(tick: Duration, delay: Duration, outside: &'static Process, dire
     });
     while !sim.step().expect("no host fails") {
         NOW.store(sim.elapsed().as_millis() as u64, Relaxed);
+        bandwidth::advance(now());
         let orders = std::mem::take(&mut *ORDERS.lock());
         for (order, _done) in orders {
             match order {

@@ -1,6 +1,7 @@
 //! The sockets of turmoil, with what a kernel adds: buffers of a size in bytes, timeouts, a backlog
 //! that fills while the process is frozen, and a connect that hangs if the path is cut.
 
+use crate::bandwidth::{self, Flow};
 use crate::chance;
 use crate::network::{self, Cut};
 use crate::process::Process;
@@ -28,6 +29,8 @@ struct Window {
     free: usize,
     writer: Option<Waker>,
     has_reader: bool,
+    /// The passage of the bytes through a bottleneck, if the path has one.
+    flow: Option<Arc<Flow>>,
 }
 
 /// A sender and a receiver.
@@ -44,8 +47,10 @@ pub(crate) fn clear() {
 fn window(from: SocketAddr, to: SocketAddr) -> Arc<Mutex<Window>> {
     let mut windows = WINDOWS.lock();
     windows.remove(&(from, to)).unwrap_or_else(|| {
-        let free = chance::one_of([16 << 10, 256 << 10, 4 << 20]);
-        let window = Arc::new(Mutex::new(Window { free, writer: None, has_reader: true }));
+        let flow = bandwidth::open_flow(from.ip(), to.ip());
+        let any_size = || chance::one_of([16 << 10, 256 << 10, 4 << 20]);
+        let free = flow.as_ref().map_or_else(any_size, |flow| flow.buffer_bytes);
+        let window = Arc::new(Mutex::new(Window { free, writer: None, has_reader: true, flow }));
         windows.insert((from, to), Arc::clone(&window));
         window
     })
@@ -81,6 +86,7 @@ struct End {
     stream: Result<TcpStream, io::ErrorKind>,
     local: SocketAddr,
     peer: SocketAddr,
+    /// The bytes that turmoil has delivered. Only [`End::readable`] of them have arrived.
     received: VecDeque<u8>,
     /// The end of the input, behind `received`.
     input_end: Option<Result<(), io::ErrorKind>>,
@@ -125,6 +131,18 @@ impl End {
         self.outgoing.lock().writer.take().into_iter().for_each(Waker::wake);
     }
 
+    /// Returns the number of bytes in `received` that have passed the bottleneck, if there is one.
+    fn readable(&self) -> usize {
+        let arrived = self.incoming.lock().flow.as_ref().map_or(usize::MAX, |flow| flow.arrived());
+        self.received.len().min(arrived)
+    }
+
+    /// Ends the input without waiting for the bytes that are still in a bottleneck.
+    fn abort_input(&mut self, end: Result<(), io::ErrorKind>) {
+        self.received.truncate(self.readable());
+        self.input_end.get_or_insert(end);
+    }
+
     /// Takes in all that has arrived. Resolves if there is input, or its end.
     fn poll_input(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.input_end.is_none() {
@@ -136,13 +154,18 @@ impl End {
             };
             match read {
                 Poll::Pending => break,
-                Poll::Ready(Err(error)) => self.input_end = Some(Err(error.kind())),
+                Poll::Ready(Err(error)) => self.abort_input(Err(error.kind())),
                 Poll::Ready(Ok(())) if into.filled().is_empty() => self.input_end = Some(Ok(())),
                 Poll::Ready(Ok(())) => self.received.extend(into.filled()),
             }
         }
-        if self.received.is_empty() && self.input_end.is_none() {
+        if let Err(error) = self.stream {
+            self.abort_input(Err(error));
+        }
+        let has_ended = self.received.is_empty() && self.input_end.is_some();
+        if self.readable() == 0 && !has_ended {
             self.reader = Some(context.waker().clone());
+            self.incoming.lock().flow.iter().for_each(|flow| flow.wake_on_arrival(context.waker()));
             return Poll::Pending;
         }
         Poll::Ready(())
@@ -158,9 +181,8 @@ impl End {
         if let (true, Some(Err(error))) = (self.received.is_empty(), self.input_end) {
             return Poll::Ready(Err(error.into()));
         }
-        let bytes = self.received.make_contiguous();
-        let count = bytes.len().min(into.remaining());
-        into.put_slice(&bytes[..count]);
+        let count = self.readable().min(into.remaining());
+        into.put_slice(&self.received.make_contiguous()[..count]);
         Poll::Ready(Ok(count))
     }
 }
@@ -214,6 +236,7 @@ impl Socket for Simulated {
         end.received.drain(..count);
         let mut window = end.incoming.lock();
         window.free += count;
+        window.flow.iter().for_each(|flow| flow.note_read(count));
         window.writer.take().into_iter().for_each(Waker::wake);
         Poll::Ready(Ok(()))
     }
@@ -225,7 +248,7 @@ impl Socket for Simulated {
     fn has_input_ended(&self) -> bool {
         let mut end = self.end.lock();
         let _ = end.poll_input(&mut Context::from_waker(Waker::noop()));
-        end.input_end.is_some()
+        end.input_end.is_some() && end.readable() == end.received.len()
     }
 
     fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -255,6 +278,7 @@ impl Socket for Simulated {
         stream.try_write(first)?;
         stream.try_write(second)?;
         window.free -= bytes.len();
+        window.flow.iter().for_each(|flow| flow.note_written(bytes.len()));
         trace((end.local, end.peer), bytes);
         Ok(bytes.len())
     }
@@ -262,7 +286,7 @@ impl Socket for Simulated {
     fn shutdown(&self, how: Shutdown) -> io::Result<()> {
         let mut end = self.end.lock();
         if how != Shutdown::Write {
-            end.input_end.get_or_insert(Ok(()));
+            end.abort_input(Ok(()));
             end.reader.take().into_iter().for_each(Waker::wake);
         }
         let stream = end.stream.as_mut().map_err(|error| *error)?;
