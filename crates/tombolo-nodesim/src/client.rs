@@ -1,4 +1,5 @@
-//! A client of the Redis protocol and of HTTP. It checks that every request ends.
+//! A client of the Redis protocol and of HTTP. It checks that every request ends, and that
+//! none is slow while the director knows that all it needs is healthy.
 
 use crate::cluster::{Cluster, HTTP, Holder, Node, RESP, SENTINEL};
 use crate::story::{self, at, fail, mention, see};
@@ -16,6 +17,15 @@ use tombolo_world::process::Process;
 
 /// Time within which a node must answer: several times its `ack-timeout` of 5 s.
 pub const BOUND: Duration = Duration::from_secs(30);
+
+/// The longest time that a client may wait for something that its command does not need.
+pub const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// The ordered database of the runs with random faults.
+const ORDERED_DATABASE: &str = "2";
+
+/// Commands that may need every node, whichever database is selected.
+const CLUSTER_COMMANDS: [&str; 5] = ["TOMBOLO", "CONFIG", "ACL", "FUNCTION", "SELECT"];
 
 const CONNECTS_WITHIN: Duration = Duration::from_secs(2);
 
@@ -47,6 +57,8 @@ pub struct Client {
     /// `None` after an error.
     stream: Option<Stream>,
     input: Vec<u8>,
+    /// The number or name of the selected database. Empty before the first `SELECT`.
+    database: String,
     /// Time after which the client gives up, and closes the connection.
     pub patience: Duration,
 }
@@ -58,7 +70,8 @@ impl Client {
         let opened = stream.zip(node.machine.process());
         let (stream, process) = opened.ok_or_else(|| Miss::Refused("no connection".to_owned()))?;
         let stream = Some(stream);
-        Ok(Client { cluster, node, process, stream, input: Vec::new(), patience: BOUND })
+        let database = String::new();
+        Ok(Client { cluster, node, process, stream, input: Vec::new(), database, patience: BOUND })
     }
 
     pub async fn connect(cluster: &'static Cluster, node: &'static Node) -> Outcome<Client> {
@@ -76,7 +89,9 @@ impl Client {
     }
 
     pub async fn select(&mut self, database: impl std::fmt::Display) -> Outcome<()> {
-        self.ask(&format!("SELECT {database}")).await.map(drop)
+        self.ask(&format!("SELECT {database}")).await?;
+        self.database = database.to_string();
+        Ok(())
     }
 
     pub fn is_open(&self) -> bool {
@@ -93,6 +108,15 @@ impl Client {
         let closed = || Miss::Uncertain("the connection is closed".to_owned());
         let mut stream = self.stream.clone().ok_or_else(closed)?;
         timeout(limit, self.read(&mut stream)).await.ok().transpose().map_err(|_| closed())
+    }
+
+    /// Sends one command, and leaves its reply to [`Client::pushed`], which also reports an error.
+    pub async fn send(&mut self, line: &str) {
+        story::count_request();
+        let Some(stream) = &mut self.stream else { return };
+        if stream.write_all(Batch::of(line.split(' ')).bytes()).await.is_err() {
+            self.stream = None;
+        }
     }
 
     /// Sends one command, whose words are separated by spaces.
@@ -112,14 +136,31 @@ impl Client {
         let stretch = self.stretch();
         let mut replies = Vec::new();
         let ended = timeout(self.patience, self.exchange(&batch, &mut replies)).await;
-        let shown = || format!("{} to {} at {}", show(batch.bytes()), self.node.name(), at(began));
+        let shown = || {
+            let words = show(batch.bytes());
+            format!("{words} to {}/{} at {}", self.node.name(), self.database, at(began))
+        };
         if ended.is_err() && self.patience >= BOUND {
             self.note_silence(stretch, &shown());
+        }
+        if now() - began > MAX_WAIT && self.must_be_fast(&batch, began) {
+            fail(Promise::NoNeedlessWait, format!("{:.1?} for {}", now() - began, shown()));
         }
         let mut outcomes: Vec<_> = replies.into_iter().map(outcome).collect();
         outcomes.resize(batch.count(), Err(Miss::Uncertain("no reply".to_owned())));
         mention(format_args!("{}: {:.200}", Lazy(shown), Lazy(|| format!("{outcomes:?}"))));
         outcomes
+    }
+
+    /// Returns true if nothing that `batch` needs has had a fault since `began`.
+    fn must_be_fast(&self, batch: &Batch, began: Duration) -> bool {
+        let words = show(batch.bytes());
+        let has = |command: &str| words.split(' ').any(|word| word == command);
+        let needs_followers =
+            self.database != ORDERED_DATABASE || CLUSTER_COMMANDS.into_iter().any(has);
+        let since = self.cluster.unaffected_since(self.node, needs_followers);
+        // One value of ballast can need seconds, because the smallest socket buffers do not grow.
+        since.is_some_and(|since| since <= began) && !has("BLPOP") && !self.cluster.plan.has_ballast
     }
 
     /// Returns [`Process::stretch`], or `None` while a hanging disk may hold up the start.
@@ -181,7 +222,10 @@ impl<F: Fn() -> String> std::fmt::Display for Lazy<F> {
 fn show(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let words = text.lines().filter(|line| !line.starts_with(['*', '$']));
-    words.map(|word| format!("{word:.24}")).collect::<Vec<_>>().join(" ")
+    words
+        .map(|word| format!("{:.24}", word.replace(char::is_control, "?")))
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn outcome(reply: Reply) -> Outcome {

@@ -38,6 +38,9 @@ pub struct Cluster {
     /// While the cluster is whole: the time from which on writers wait for all nodes, and the
     /// ordered database as one Redis.
     whole: Cell<Option<(Duration, &'static Database)>>,
+    /// While one follower is the only node with a fault: the time since which the other nodes are
+    /// healthy, and that follower. It lasts through the follower's return.
+    lost_follower: Cell<Option<(Duration, &'static Node)>>,
     /// The largest jump of a clock so far.
     pub jumped: Cell<Duration>,
     /// The time until which the clients do not pause.
@@ -108,6 +111,7 @@ impl Cluster {
             nodes: RefCell::default(),
             databases: RefCell::default(),
             whole: Cell::new(None),
+            lost_follower: Cell::new(None),
             jumped: Cell::default(),
             rush_ends: Cell::default(),
             rush_begins: Notify::new(),
@@ -135,6 +139,7 @@ impl Cluster {
     pub fn begin_whole(&self, since: Duration) {
         if self.whole.get().is_none() {
             tell("the cluster is whole");
+            self.lost_follower.set(None);
             let ordered = self.databases.borrow()[1].as_one_redis(since);
             self.databases.borrow_mut().push(ordered);
             self.whole.set(Some((since, ordered)));
@@ -144,6 +149,23 @@ impl Cluster {
     /// Ends the promises of a whole cluster, before a fault or a change of the members.
     pub fn end_whole(&self) {
         self.whole.take().inspect(|(_, ordered)| ordered.has_ended.set(true));
+        self.lost_follower.set(None);
+    }
+
+    /// Ends the promises of a healthy cluster, before a fault that takes only `node` away.
+    pub fn lose_node(&self, node: &'static Node) {
+        let is_follower = self.members().iter().any(|other| other.name() < node.name());
+        let healthy_since = self.whole_since().filter(|since| is_follower && *since <= now());
+        self.end_whole();
+        self.lost_follower.set(healthy_since.map(|since| (since, node)));
+    }
+
+    /// Returns the time since which no fault concerns the requests to `node`, if there is one.
+    /// `needs_followers` is false for a request that needs only `node` and the ordered leader.
+    pub fn unaffected_since(&self, node: &Node, needs_followers: bool) -> Option<Duration> {
+        let lost = self.lost_follower.get();
+        let unneeded = lost.filter(|(_, lost)| !needs_followers && lost.name() != node.name());
+        self.whole_since().or(unneeded.map(|(since, _)| since))
     }
 
     /// Returns the databases whose promises hold.

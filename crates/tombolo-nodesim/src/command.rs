@@ -1,8 +1,9 @@
 //! The command line: plays many seeds on all cores, or one seed with all that happens in it.
 
+use crate::plan::{RunKind, Scene};
 use crate::verdict::{Action, Failure, Promise, Report, Sight};
 use crate::{director, story};
-use clap::Parser;
+use clap::{Parser, ValueEnum as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -48,9 +49,24 @@ struct Arguments {
     /// all that the nodes send and write.
     #[arg(long, default_value = "tombolo=info")]
     log: String,
+    /// Plays this scene in every seed.
+    #[arg(long)]
+    scene: Option<Scene>,
+    /// Plays each scene without the cause of its waits, for example with wide links.
+    #[arg(long)]
+    control: bool,
     /// Plays the seed in this process, whose last line is then the report.
     #[arg(long, hide = true)]
     play: Option<u64>,
+}
+
+impl Arguments {
+    /// Returns the flags that change what a seed does.
+    fn scene_flags(&self) -> Vec<String> {
+        let scene = self.scene.and_then(|scene| scene.to_possible_value());
+        let scene = scene.map(|scene| format!("--scene={}", scene.get_name()));
+        scene.into_iter().chain(self.control.then(|| "--control".to_owned())).collect()
+    }
 }
 
 pub fn run() -> ExitCode {
@@ -63,14 +79,16 @@ pub fn run() -> ExitCode {
         }
     };
     let is_good = match (arguments.play, arguments.seed) {
-        (Some(seed), loud) => play(seed, loud.map(|_| log)),
-        (None, Some(seed)) => replay(seed, &arguments.log),
+        (Some(seed), loud) => play(&arguments, seed, loud.map(|_| log)),
+        (None, Some(seed)) => replay(&arguments, seed),
         (None, None) => sweep(&arguments),
     };
     if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn play(seed: u64, log: Option<Targets>) -> ! {
+fn play(arguments: &Arguments, seed: u64, log: Option<Targets>) -> ! {
+    let kind = arguments.scene.map_or(RunKind::of_seed(seed), RunKind::Scene);
+    let is_control = arguments.control;
     // A new thread has drawn no keys for its hash maps yet.
     let run = move || {
         tombolo_world::chance::seed(seed);
@@ -78,7 +96,7 @@ fn play(seed: u64, log: Option<Targets>) -> ! {
         mad_turmoil::rand::set_rng(tombolo_world::chance::fork());
         story::begin(log);
         let _clocks = mad_turmoil::time::SimClocksGuard::init();
-        director::play(seed)
+        director::play(kind, is_control)
     };
     thread::Builder::new().stack_size(STACK).spawn(run).expect("there is room for a thread");
     loop {
@@ -91,10 +109,10 @@ fn play(seed: u64, log: Option<Targets>) -> ! {
 }
 
 /// Plays a seed in a process of its own. With `log`, passes on what that prints.
-fn report_of(seed: u64, log: Option<&str>) -> Report {
+fn report_of(arguments: &Arguments, seed: u64, log: Option<&str>) -> Report {
     let seed = seed.to_string();
     let mut command = Command::new(std::env::current_exe().expect("the program has a path"));
-    command.args(["--play", &seed]).stdout(Stdio::piped());
+    command.args(["--play", &seed]).args(arguments.scene_flags()).stdout(Stdio::piped());
     command.args(log.into_iter().flat_map(|log| ["--seed", &seed, "--log", log]));
     let mut child = command.spawn().expect("the program can be run");
     let mut report = None;
@@ -113,21 +131,22 @@ fn report_of(seed: u64, log: Option<&str>) -> Report {
     })
 }
 
-fn replay(seed: u64, log: &str) -> bool {
-    let report = report_of(seed, Some(log));
+fn replay(arguments: &Arguments, seed: u64) -> bool {
+    let report = report_of(arguments, seed, Some(&arguments.log));
     println!("digest of all bytes: {:016x}", report.digest);
     match &report.failure {
-        Some(failure) => show(seed, failure),
+        Some(failure) => show(arguments, seed, failure),
         None => println!("0 violations"),
     }
     report.failure.is_none()
 }
 
-fn show(seed: u64, failure: &Failure) {
+fn show(arguments: &Arguments, seed: u64, failure: &Failure) {
     println!("\nthe story of seed {seed}:");
     failure.story.iter().for_each(|line| println!("{line}"));
     println!("VIOLATION of \"{}\": {}", failure.promise.text(), failure.text);
-    println!("replay: cargo xtask simulate --nodes --seed {seed}");
+    let flags = [vec![format!("--seed {seed}")], arguments.scene_flags()].concat();
+    println!("replay: cargo xtask simulate --nodes {}", flags.join(" "));
 }
 
 /// The sums of many seeds.
@@ -153,7 +172,7 @@ fn sweep(arguments: &Arguments) -> bool {
             && !stops.load(Relaxed)
         {
             let seed = first.wrapping_add(index.wrapping_mul(every));
-            let report = report_of(seed, None);
+            let report = report_of(arguments, seed, None);
             let mut totals = totals.lock();
             totals.add(seed, report);
             stops.store(!totals.failed.is_empty() && arguments.keep_going == "no", Relaxed);
@@ -162,7 +181,7 @@ fn sweep(arguments: &Arguments) -> bool {
     thread::scope(|scope| {
         (0..arguments.threads.unwrap_or(threads).max(1)).for_each(|_| _ = scope.spawn(work));
     });
-    totals.into_inner().conclude()
+    totals.into_inner().conclude(arguments)
 }
 
 impl Totals {
@@ -182,19 +201,19 @@ impl Totals {
     }
 
     /// Prints the summary. Returns true if the run has passed.
-    fn conclude(self) -> bool {
+    fn conclude(self, arguments: &Arguments) -> bool {
         let Report { seconds, requests, digest, actions, sights, .. } = &self.sums;
         println!("{} seeds, {seconds} simulated seconds, {requests} requests", self.seeds);
         println!("digest of all bytes: {digest:016x}");
         let mut missing = counts("done", Action::ALL, actions);
         missing.extend(counts("seen", Sight::ALL, sights));
         if let Some((seed, failure)) = self.failed.first_key_value() {
-            show(*seed, failure);
+            show(arguments, *seed, failure);
             println!("{} violations", self.failed.len());
             return false;
         }
         // A run proves nothing about an event that never happened.
-        if self.seeds >= ENOUGH && !missing.is_empty() {
+        if self.seeds >= ENOUGH && arguments.scene.is_none() && !missing.is_empty() {
             println!("FAILED: this never happened: {}", missing.join(", "));
             return false;
         }

@@ -1,6 +1,7 @@
 //! The choices that hold for a whole run.
 
 use crate::verdict::Action;
+use clap::ValueEnum;
 use std::time::Duration;
 use tombolo_world::chance::{self, one_of, percent};
 
@@ -21,8 +22,46 @@ const BESIDE_TABLES: [Action; 9] = [
 /// Three zones in two sites, and in three.
 const ZONES: [[&str; 3]; 2] = [["eu/a", "eu/b", "us"], ["eu/a", "us/a", "asia/a"]];
 
+/// A scene in which healthy clients must not wait. `director::availability` plays them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum Scene {
+    /// A node that has missed much returns over thin links.
+    NodeReturns,
+    /// Both sides of a partition have written much, and merge over thin links.
+    SidesMerge,
+    /// A site restarts during a partition.
+    SiteRestarts,
+    /// A burst into a zonal table fills the link between two sites.
+    Burst,
+    /// A subscriber adds channels while a follower is frozen, or another site is far away.
+    Subscribe,
+}
+
+/// The course that a run takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RunKind {
+    /// Random faults, several at a time.
+    Faults,
+    /// Three sites that are far apart, with one fault at a time.
+    Sites,
+    Scene(Scene),
+}
+
+impl RunKind {
+    /// Of eight seeds, one has sites, and one has a scene. The scenes take turns.
+    pub fn of_seed(seed: u64) -> RunKind {
+        let scenes = Scene::value_variants();
+        match seed % 8 {
+            5 => RunKind::Sites,
+            7 => RunKind::Scene(scenes[(seed / 8 % scenes.len() as u64) as usize]),
+            _ => RunKind::Faults,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub struct Plan {
+    pub kind: RunKind,
     /// Number of nodes at the beginning.
     pub nodes: u8,
     /// Number of the first nodes that have a data directory. Nodes that are added have one too.
@@ -67,6 +106,7 @@ impl Plan {
     /// Returns the plan of a run in three sites that are far apart.
     pub fn in_sites() -> Plan {
         Plan {
+            kind: RunKind::Sites,
             nodes: 6,
             disks: 6,
             has_sentinels: true,
@@ -84,6 +124,37 @@ impl Plan {
         }
     }
 
+    /// Returns the plan of a scene, or of its control.
+    pub fn for_scene(scene: Scene, is_control: bool) -> Plan {
+        let mut zones = if scene == Scene::SiteRestarts { one_of(ZONES) } else { ZONES[0] };
+        // Any site may have the node with the lowest name.
+        zones.rotate_left(one_of([0, 1, 2]));
+        let merges = matches!(scene, Scene::NodeReturns | Scene::SidesMerge);
+        let has_zones = match scene {
+            Scene::NodeReturns | Scene::SidesMerge => percent(25),
+            Scene::Subscribe => percent(50),
+            Scene::SiteRestarts | Scene::Burst => true,
+        };
+        let restarts = scene == Scene::SiteRestarts;
+        let nodes = if restarts { one_of([3, 3, 6]) } else { one_of([3, 3, 3, 4, 5]) };
+        Plan {
+            kind: RunKind::Scene(scene),
+            nodes,
+            disks: nodes,
+            expects: if restarts { !is_control } else { percent(50) },
+            has_sentinels: merges && percent(50),
+            snapshot_every: Duration::from_secs(if restarts { 2 } else { 60 }),
+            has_ballast: false,
+            zones: has_zones.then_some(zones),
+            forget_after: Duration::from_secs(3_600),
+            tick: Duration::from_millis(5),
+            delay: Duration::from_millis(1),
+            flush: Duration::ZERO,
+            actions: Vec::new(),
+            ..Plan::draw()
+        }
+    }
+
     pub fn draw() -> Plan {
         let is_about_tables = percent(30);
         let nodes = if is_about_tables { 3 } else { one_of([1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 7]) };
@@ -96,6 +167,7 @@ impl Plan {
         actions.extend((prefers_merging && percent(50)).then_some(&Action::ChangeMergingTable));
         actions.extend((!is_about_tables && percent(35)).then_some(&Action::DetectFault));
         let mut plan = Plan {
+            kind: RunKind::Faults,
             nodes,
             disks: if percent(15) { nodes.min(3) } else { nodes },
             expects: percent(50),

@@ -35,6 +35,7 @@ pub enum Promise {
     TablesStay,
     Convergence,
     BoundedTime,
+    NoNeedlessWait,
     Serves,
     SidesServe,
     Pauses,
@@ -81,6 +82,7 @@ impl Promise {
             }
             Promise::Convergence => "all nodes converge",
             Promise::BoundedTime => "every request ends in bounded time",
+            Promise::NoNeedlessWait => "no client waits 2 s for what its command does not need",
             Promise::Serves => "a healthy majority serves",
             Promise::Voters => "the voters follow the nodes",
             Promise::Sentinel => "the Sentinels name a node that serves",
@@ -184,6 +186,12 @@ listed! {
         SiteRefilled,
         SiteKilled,
         Rescoped,
+        NodeCaughtUp,
+        SidesMerged,
+        SiteRestarted,
+        EmptySiteWaited,
+        BurstCrossed,
+        SubscriptionsJudged,
     }
 }
 

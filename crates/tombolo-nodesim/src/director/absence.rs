@@ -175,6 +175,7 @@ impl Director {
 
     /// Stops the `others` in order, and ends the absence, so that the idle node is alone.
     async fn let_start_first(&mut self, others: Vec<&'static Node>) {
+        self.cluster.end_whole();
         let down = end(Action::Stop, others).await;
         self.mend_each().await;
         self.faults.push(down);

@@ -53,7 +53,12 @@ impl Director {
     /// Injects a fault at once. If it is one of a single node, it hits `node`.
     pub(super) async fn strike(&mut self, action: Action, node: &'static Node) -> bool {
         let all = self.cluster.members();
-        self.cluster.end_whole();
+        match action {
+            Action::Isolate | Action::Kill | Action::PowerCut | Action::Stop | Action::Freeze => {
+                self.cluster.lose_node(node);
+            }
+            _ => self.cluster.end_whole(),
+        }
         self.breaks += breaks(action);
         let others: Vec<_> = all.iter().filter(|it| it.name() != node.name()).copied().collect();
         let fault = match action {

@@ -141,9 +141,10 @@ impl Director {
             }
         }
         let is_alone = members.len() == 1;
+        let has_voters = self.cluster.live_databases().iter().any(|it| it.is_strict());
         for node in members.iter().copied() {
             let voters = voters(self.cluster, node).await.map_err(unanswered(node))?;
-            if !are_enough(&voters, &members) {
+            if has_voters && !are_enough(&voters, &members) {
                 let text = format!("{} has the voters {voters:?}", node.name());
                 return Err(Lack(Promise::Voters, text));
             }

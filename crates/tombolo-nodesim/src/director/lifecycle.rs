@@ -45,6 +45,7 @@ impl Director {
             self.strike(Action::Isolate, self.cluster.any_member()).await;
             sleep(seconds(4)).await;
         }
+        self.cluster.end_whole();
         let down = swap_disk(node, one_of([Action::Kill, Action::PowerCut])).await;
         if is_amid_cuts {
             self.mend_each().await;

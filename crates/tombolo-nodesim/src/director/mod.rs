@@ -1,6 +1,7 @@
 //! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
 
 mod absence;
+mod availability;
 mod detection;
 mod faults;
 mod health;
@@ -11,7 +12,7 @@ mod sites;
 mod tables;
 
 use crate::cluster::{Cluster, Holder, Node};
-use crate::plan::Plan;
+use crate::plan::{Plan, RunKind};
 use crate::story::{self, tell};
 use crate::verdict::Action;
 use crate::work::{self, ancestors::Program};
@@ -47,15 +48,22 @@ struct Director {
     merging: Vec<merging::Merging>,
 }
 
-/// Plays the seed of this process, and ends it. Every eighth seed has sites that are far apart.
-pub fn play(seed: u64) -> ! {
-    let has_distance = seed % 8 == 5;
-    let plan = if has_distance { Plan::in_sites() } else { Plan::draw() };
+/// Plays the seed of this process, and ends it. `is_control` applies only to a scene.
+pub fn play(kind: RunKind, is_control: bool) -> ! {
+    let plan = match kind {
+        RunKind::Faults => Plan::draw(),
+        RunKind::Sites => Plan::in_sites(),
+        RunKind::Scene(scene) => Plan::for_scene(scene, is_control),
+    };
     tell(format_args!("{plan:?}"));
     tombolo_world::run(plan.tick, plan.delay, |outside| {
         Box::pin(async move {
             let director = found(plan, outside).await;
-            if has_distance { sites::direct(director).await } else { direct(director).await }
+            match director.cluster.plan.kind {
+                RunKind::Faults => direct(director).await,
+                RunKind::Sites => sites::direct(director).await,
+                RunKind::Scene(scene) => availability::direct(director, scene, is_control).await,
+            }
         })
     });
     story::end()

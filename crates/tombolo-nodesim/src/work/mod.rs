@@ -6,6 +6,7 @@ mod ledger;
 pub mod listening;
 pub mod lock;
 mod merging;
+pub mod probes;
 pub mod programs;
 mod queue;
 pub mod sites;
@@ -108,7 +109,7 @@ impl Database {
         Some(())
     }
 
-    fn is_strict(&self) -> bool {
+    pub fn is_strict(&self) -> bool {
         let Content::OneOrder { ledgers, .. } = &self.content else { return false };
         matches!(ledgers[0].reads, Reads::Linearizable)
     }
