@@ -96,12 +96,29 @@ pub(crate) struct Flow {
 struct FlowState {
     /// Bytes that are written, and not in the router's queue yet.
     unsent: usize,
+    /// The value of `unsent` from which on the socket takes no bytes (`TCP_NOTSENT_LOWAT`).
+    max_unsent: Option<usize>,
+    writer: Option<Waker>,
     /// Bytes that have passed the bottleneck, and are not read yet.
     arrived: usize,
     reader: Option<Waker>,
 }
 
 impl Flow {
+    pub(crate) fn limit_unsent(&self, bytes: usize) {
+        self.state.lock().max_unsent = Some(bytes);
+    }
+
+    /// Returns the number of bytes that the limit of unsent bytes lets the sender write.
+    pub(crate) fn writable(&self) -> usize {
+        let state = self.state.lock();
+        state.max_unsent.map_or(usize::MAX, |limit| limit.saturating_sub(state.unsent))
+    }
+
+    pub(crate) fn wake_on_sending(&self, writer: &Waker) {
+        self.state.lock().writer = Some(writer.clone());
+    }
+
     pub(crate) fn note_written(&self, bytes: usize) {
         self.state.lock().unsent += bytes;
     }
@@ -128,6 +145,7 @@ impl Flow {
         }
         let bytes = state.unsent.min(SEGMENT_BYTES);
         state.unsent -= bytes;
+        state.writer.take().into_iter().for_each(Waker::wake);
         bytes
     }
 

@@ -33,6 +33,13 @@ struct Window {
     flow: Option<Arc<Flow>>,
 }
 
+impl Window {
+    /// Returns the number of bytes that the sender may write now.
+    fn writable(&self) -> usize {
+        self.free.min(self.flow.as_ref().map_or(usize::MAX, |flow| flow.writable()))
+    }
+}
+
 /// A sender and a receiver.
 type Direction = (SocketAddr, SocketAddr);
 
@@ -254,8 +261,9 @@ impl Socket for Simulated {
     fn poll_write_ready(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let end = self.end.lock();
         let mut window = end.outgoing.lock();
-        if window.free == 0 && end.stream.is_ok() {
+        if window.writable() == 0 && end.stream.is_ok() {
             window.writer = Some(context.waker().clone());
+            window.flow.iter().for_each(|flow| flow.wake_on_sending(context.waker()));
             return Poll::Pending;
         }
         Poll::Ready(Ok(()))
@@ -268,10 +276,10 @@ impl Socket for Simulated {
         let end = self.end.lock();
         let stream = end.stream.as_ref().map_err(|error| *error)?;
         let mut window = end.outgoing.lock();
-        if window.free == 0 {
+        if window.writable() == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let bytes = &bytes[..bytes.len().min(window.free)];
+        let bytes = &bytes[..bytes.len().min(window.writable())];
         // A reader must cope with a message that arrives in pieces.
         let at = if chance::percent(5) { chance::within(0..bytes.len() as u64 + 1) } else { 0 };
         let (first, second) = bytes.split_at(at as usize);
@@ -299,6 +307,13 @@ impl Socket for Simulated {
 
     fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.end.lock().timeout = timeout;
+        Ok(())
+    }
+
+    fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
+        let end = self.end.lock();
+        // Without a bottleneck, every byte is sent at once.
+        end.outgoing.lock().flow.iter().for_each(|flow| flow.limit_unsent(bytes as usize));
         Ok(())
     }
 
