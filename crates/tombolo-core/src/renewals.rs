@@ -19,6 +19,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// Minimum number of recent deletes that are remembered. Each takes about 15 bytes.
 const REMEMBERED: usize = 100_000;
 
+/// Number of deletes that are remembered even under memory pressure.
+const REMEMBERED_UNDER_PRESSURE: usize = 10_000;
+
 /// The recently deleted values, and the renewals of those values that the table holds.
 #[derive(Default, Debug)]
 pub struct Renewals {
@@ -105,6 +108,15 @@ impl Renewals {
     /// are stable.
     pub fn forget_stable(&mut self, stable: impl Fn(Incarnation) -> u64) {
         if self.older.last.iter().all(|(origin, seq)| seq <= stable(origin)) {
+            self.older = mem::take(&mut self.newer);
+        }
+    }
+
+    /// Frees memory: forgets the older deletes, and then the newer ones, while they outnumber the
+    /// table's `keys`. Otherwise 16 empty tables could keep 50 MiB while a node is dead.
+    pub fn shrink_to(&mut self, keys: usize) {
+        while self.len() > keys.max(REMEMBERED_UNDER_PRESSURE) {
+            self.given_up += self.older.values.len() as u64;
             self.older = mem::take(&mut self.newer);
         }
     }

@@ -20,9 +20,12 @@
 //! because only there it counts every allocation, and because some leaks need several threads.
 
 use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tempfile::TempDir;
 use tombolo_cli::client::{Batch, Client, Reply};
 
@@ -417,6 +420,47 @@ fn dropped_tables_are_freed() {
         }
     }
     cluster.expect_starting_level();
+}
+
+#[test]
+fn a_dropped_table_frees_its_recent_changes_although_a_connection_has_selected_it() {
+    let mut cluster = Cluster::ordered();
+    let connect = || Client::connect(&cluster.nodes[0].resp(), PATIENCE).unwrap();
+    let value = "x".repeat(400_000);
+    let mut idle = Vec::new();
+    for name in ["table1", "table2"] {
+        let mut client = connect();
+        let mut call = |command: &[&str]| assert_eq!(client.call(command).unwrap().error(), None);
+        call(&["TOMBOLO", "CREATE", name]);
+        call(&["SELECT", name]);
+        let mut watch = TcpStream::connect(cluster.nodes[0].http()).unwrap();
+        write!(watch, "GET /api/v1/watch?table={name} HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            .unwrap();
+        let mut status = [0; 12];
+        watch.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        drop(watch);
+        (0..12).for_each(|round| call(&["SET", "a", &format!("{round}{value}")]));
+        assert_eq!(connect().call(&["TOMBOLO", "DROP", name]).unwrap().error(), None);
+        idle.push(client);
+    }
+    cluster.expect_starting_level();
+}
+
+#[test]
+fn a_full_node_frees_the_deletes_that_it_remembers_for_a_dead_node() {
+    let mut cluster = Cluster::ordered();
+    cluster.clients.truncate(1);
+    cluster.nodes[1].process.signal(Signal::KILL);
+    let client = &mut cluster.clients[0];
+    let push: Vec<&str> = ["RPUSH", "l"].into_iter().chain(["1"; 8_000]).collect();
+    for _ in 0..16 {
+        assert_eq!(client.call(&push).unwrap().error(), None);
+        assert_eq!(client.call(&["LTRIM", "l", "-1", "-1"]).unwrap().error(), None);
+    }
+    let limit = (cluster.starting_levels[0] + (1 << 20)).to_string();
+    assert_eq!(client.call(&["CONFIG", "SET", "maxmemory", &limit]).unwrap().error(), None);
+    cluster.expect_at_most(1 << 20, "while a node is dead");
 }
 
 #[test]

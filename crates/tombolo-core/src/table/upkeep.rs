@@ -84,6 +84,15 @@ impl<S: Store> Table<S> {
         self.upkeep.in_round
     }
 
+    /// Forgets deletes that are remembered only for an absent node, if they outnumber the keys.
+    /// Call this before [`Table::upkeep`] while the node is under memory pressure.
+    pub fn relieve_memory_pressure(&mut self) {
+        if self.members().iter().any(|member| !self.is_attached(*member)) {
+            let keys = self.len();
+            self.content.renewals_mut().shrink_to(keys);
+        }
+    }
+
     fn give_up(&mut self, budget: Budget, items: u64, at: Millis) {
         if items > 0 {
             self.upkeep.given_up.push_back(GivenUp { budget, items, seen: self.seen(), at });

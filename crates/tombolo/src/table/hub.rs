@@ -126,6 +126,15 @@ impl Hub {
         is_caught_up.then_some(state.dispatched)
     }
 
+    /// Frees the feed of a dropped table that has no watcher left. A connection that has selected
+    /// the table may keep it alive for a long time.
+    pub(crate) fn free_unused_feed(&self, table: &RawTable) {
+        let has_watchers = || self.state.lock().index.all().next().is_some();
+        if table.access().running().is_cancelled() && !has_watchers() {
+            table.trim_changes(u64::MAX);
+        }
+    }
+
     /// Hands out some changes. Returns false if there are no more.
     fn dispatch_some(&self, table: &RawTable) -> bool {
         let from = self.state.lock().dispatched;
@@ -170,12 +179,13 @@ async fn dispatch(table: RawTable) {
                     is_trimmed = true;
                 }
             }
-            () = table.access().running().cancelled() => return,
+            () = table.access().running().cancelled() => break,
         }
         while table.hub().dispatch_some(&table) {
             tokio::task::yield_now().await;
         }
     }
+    table.hub().free_unused_feed(&table);
 }
 
 impl Inbox {

@@ -622,6 +622,9 @@ impl RawTable {
     pub(crate) fn upkeep(&self, may_sweep: Sweep) -> bool {
         let mut machine = self.state.machine.lock();
         let (now, steady) = self.read_clock(machine.table_mut());
+        if self.pressure() > tombolo_data::Pressure::None {
+            machine.table_mut().relieve_memory_pressure();
+        }
         let has_more = machine.upkeep(steady, now, may_sweep);
         machine.warn_of_overruns(self.name());
         has_more

@@ -364,6 +364,7 @@ impl Drop for Watch {
         if let Some(reader) = self.backlog {
             self.table.peek(|table| table.remove_backlog_reader(reader));
         }
+        self.table.hub().free_unused_feed(&self.table);
     }
 }
 
