@@ -57,6 +57,9 @@ pub fn run(args: &ServeArgs) -> Exit {
     weak.extend(private.into_iter().flatten().filter_map(readable));
     // A node would not start with these files.
     let unusable = |error| Misuse(format!("{error:#}"));
+    if let Some(dir) = &config.data_dir {
+        tombolo::raw::check_data_dir(dir).map_err(|error| Misuse(error.to_string()))?;
+    }
     weak.extend(certificates(&config).map_err(unusable)?);
     if let Some(users) = users(&config).map_err(unusable)? {
         users.summary().for_each(print_line);

@@ -240,6 +240,10 @@ fn a_data_directory_of_an_old_release_is_refused_and_stays_unchanged() {
                 let output = node.process.output();
                 assert!(output.contains("`tombolo backup tables.backup`"), "{output}");
                 assert!(output.contains("`tombolo restore tables.backup`"), "{output}");
+                // The Debian package restarts a node only if this check passes.
+                let check = tombolo().arg("check").arg("--data-dir").arg(&dir).output().unwrap();
+                assert_eq!(check.status.code(), Some(2), "{dir:?} without {removed:?}");
+                assert!(String::from_utf8_lossy(&check.stderr).contains("tombolo backup"));
                 assert!(contents(&dir) == before, "{dir:?} without {removed:?}");
             }
         }

@@ -26,26 +26,50 @@ const OLD_RELEASE_FILES: [&str; 5] = ["lock", "removed", "sites", "strict", "tab
 /// The endings of the snapshots of 0.2.0 and 0.3.0, complete and unfinished.
 const OLD_RELEASE_ENDINGS: [&str; 2] = [".snapshot", ".snapshot.tmp"];
 
+/// Checks that this release can read the data directory `dir`, and changes nothing. A directory
+/// that does not exist, or that this user may not list, passes.
+///
+/// # Errors
+///
+/// [`StartError::Unreadable`], with which a node would refuse to start.
+#[cfg(feature = "raw")]
+pub fn check_data_dir(dir: &Path) -> Result<(), StartError> {
+    match inspect(dir, &crate::Node::PROTOCOLS) {
+        Err(error @ StartError::Unreadable { .. }) => Err(error),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
 /// Returns the protocol version at which a node starts with the data directory `dir`.
 ///
 /// A new directory is created, and gets the lowest version of `speaks`. A directory that is refused
 /// stays unchanged.
 pub(super) fn prepare(dir: &Path, speaks: &RangeInclusive<u16>) -> Result<u16, StartError> {
+    if let Some(level) = inspect(dir, speaks)? {
+        return Ok(level);
+    }
+    let unusable = |error| StartError::Snapshots { dir: dir.to_owned(), error };
+    let level = *speaks.start();
+    disk::create_dir(dir, 0o700).map_err(unusable)?;
+    upgrade::save_level(dir, level).map_err(unusable)?;
+    Ok(level)
+}
+
+/// Returns the protocol version of the data directory `dir`, or `None` if no node has used it.
+fn inspect(dir: &Path, speaks: &RangeInclusive<u16>) -> Result<Option<u16>, StartError> {
     let unusable = |error| StartError::Snapshots { dir: dir.to_owned(), error };
     // List first: if another process is preparing the directory, it writes `level` before the rest.
     let node_file = find_node_file(dir).map_err(unusable)?;
     let file = dir.join(upgrade::FILE);
     if disk::exists(&file) {
-        return read_level(&file, speaks).map_err(|reason| StartError::Unreadable { file, reason });
+        let level = read_level(&file, speaks).map(Some);
+        return level.map_err(|reason| StartError::Unreadable { file, reason });
     }
     if let Some(file) = node_file {
         let reason = old_release_reason("the data directory has no file `level`");
         return Err(StartError::Unreadable { file, reason });
     }
-    let level = *speaks.start();
-    disk::create_dir(dir, 0o700).map_err(unusable)?;
-    upgrade::save_level(dir, level).map_err(unusable)?;
-    Ok(level)
+    Ok(None)
 }
 
 /// Returns a file in `dir` whose name shows that a node has used the directory.

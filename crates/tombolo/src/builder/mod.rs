@@ -1,6 +1,6 @@
 //! Describing and starting a node.
 
-mod data_dir;
+pub(crate) mod data_dir;
 mod launch;
 
 use crate::callback::events::{Hook, NodeEvent};
