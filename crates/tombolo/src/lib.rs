@@ -92,6 +92,7 @@ pub mod testing {
 pub mod raw {
     pub use crate::backup::capture::TableCapture;
     pub use crate::backup::tally::Tally;
+    pub use crate::builder::data_dir::check_data_dir;
     pub use crate::clock::cluster_time;
     pub use crate::memory::Account;
     pub use crate::model::record::RawRecord;
@@ -103,7 +104,7 @@ pub mod raw {
     pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
-    pub use crate::table::write::Call;
+    pub use crate::table::write::{Call, ForwardReason, LocalOutcome};
     pub use crate::table::{RawTable, Value};
     pub use crate::topics::LocalTopics;
     pub use crate::watch::{Filter, Watch};

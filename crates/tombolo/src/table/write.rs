@@ -326,6 +326,26 @@ impl RawTable {
         })
     }
 
+    /// Does the same as [`RawTable::try_transaction`], for a caller that can forward the write. If
+    /// the write has to go to the leader, that is an outcome and not an error.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError`], or the error of `run`. Nothing is changed then.
+    #[cfg(feature = "raw")]
+    #[inline]
+    pub fn local_transaction<R, E: From<WriteError>>(
+        &self,
+        order: Order,
+        mut run: impl FnMut(&mut Transaction<'_>) -> Result<R, E>,
+    ) -> Result<LocalOutcome<R>, E> {
+        self.must_not_be_typed()?;
+        self.run_locally(order, |transaction| {
+            transaction.show_sets();
+            run(transaction)
+        })
+    }
+
     /// Submits operations as one transaction. The output has one result for each operation.
     pub(crate) async fn operate(
         &self,
@@ -491,7 +511,9 @@ impl RawTable {
 
 // Step 1: run the write on this node.
 
-/// The result of step 1.
+/// The result of an attempt to run a write on this node.
+#[derive(Debug)]
+#[cfg_attr(feature = "raw", visibility::make(pub))]
 enum LocalOutcome<R> {
     /// The write has committed. There is no receipt if it changed nothing.
     Committed(Option<Receipt>, R),
@@ -500,6 +522,8 @@ enum LocalOutcome<R> {
 }
 
 /// The reason why a write that needs the leader cannot run at once on this node.
+#[derive(Debug)]
+#[cfg_attr(feature = "raw", visibility::make(pub))]
 enum ForwardReason {
     /// Another node is the leader, or this node leads and earlier requests still wait.
     NotLeader,

@@ -1,6 +1,7 @@
 //! A short command on this node's copy of the table.
 
 use tombolo::WriteError;
+use tombolo::raw::{ForwardReason, LocalOutcome};
 use tombolo_data::{Order, Transaction};
 use tombolo_redis::protocol::{Args, Failure, Reply};
 use tombolo_redis::spec::Spec;
@@ -54,16 +55,17 @@ pub(crate) fn execute_here(
     };
     let executed = match order {
         None => table.look(run),
-        Some(order) => match table.try_transaction(order, |at| run(at).map_err(Stop::Failed)) {
-            Ok((None, executed)) => Ok(executed),
-            Ok((Some(receipt), executed)) => {
+        Some(order) => match table.local_transaction(order, |at| run(at).map_err(Stop::Failed)) {
+            Ok(LocalOutcome::Committed(None, executed)) => Ok(executed),
+            Ok(LocalOutcome::Committed(Some(receipt), executed)) => {
                 writes.wrote_to_selected(table, receipt);
                 Ok(executed)
             }
-            Err(Stop::Refused(WriteError::NotLeader)) => {
+            Ok(LocalOutcome::Forward(ForwardReason::NotLeader)) => {
                 reply.truncate(start);
                 return Ok(None);
             }
+            Ok(LocalOutcome::Forward(ForwardReason::Paused)) => return Err(Failure::Paused),
             Err(Stop::Refused(error)) => return Err(failure::of_write(error)),
             Err(Stop::Failed(failure)) => Err(failure),
         },
