@@ -247,8 +247,8 @@ pub enum AtomicMessage {
         /// True if the sender's side executes no request until the merge has ended.
         defers: bool,
     },
-    /// The sender and the other nodes of its side have the writes that the receiver had when the two
-    /// met. Two nodes choose a common leader once each has sent this message.
+    /// The sender and the other nodes of its side have the writes that the receiver had when the
+    /// two met. Two nodes choose a common leader once each has sent this message.
     CaughtUp {
         /// True if the receiver is to repeat its own `CaughtUp`, in case it has sent one before.
         wants_reply: bool,

@@ -387,7 +387,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns true if `key` cannot be a user's key, because it looks like a collection's record.
     #[inline]
-    pub(crate) fn is_reserved(&self, key: &[u8]) -> bool {
+    pub fn is_reserved(&self, key: &[u8]) -> bool {
         key.starts_with(&RESERVED) && self.takes_collections()
     }
 

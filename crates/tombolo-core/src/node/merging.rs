@@ -6,11 +6,11 @@
 //! group that it is part of. If A joined the election as soon as its links were back, B and C
 //! would take no write until the gigabyte had reached A.
 //!
-//! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but no
-//! routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`] when
-//! it has completed a sync with the peer, and the other nodes of its side have reported the same
-//! writes. Once both nodes have sent that message, each is a *merged peer* of the other, and they
-//! elect one leader. The syncs of that election only carry the last few writes.
+//! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
+//! no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
+//! when it has completed a sync with the peer, and the other nodes of its side have reported the
+//! same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
+//! they elect one leader. The syncs of that election only carry the last few writes.
 //!
 //! Until then, a side goes on executing requests, with two exceptions. In both, the side would
 //! only add a second leader, and serve data that it knows to be outdated:

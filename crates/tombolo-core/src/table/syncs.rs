@@ -58,7 +58,8 @@ impl<S: Store> Table<S> {
         self.syncs.abandon(peer);
     }
 
-    /// Abandons a join with `peer` if this table has meanwhile got all of its writes from elsewhere.
+    /// Abandons a join with `peer` if this table has meanwhile got all of its writes from
+    /// elsewhere.
     pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {
         if self.syncs.joined_writes(peer).is_some_and(|writes| self.origins().covers_all(writes)) {
             self.abandon(peer);

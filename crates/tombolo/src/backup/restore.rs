@@ -227,8 +227,8 @@ impl Restore {
     }
 }
 
-/// Returns true if the keys of a table that was declared as `saved` mean the same in a table that is
-/// declared as `known`.
+/// Returns true if the keys of a table that was declared as `saved` mean the same in a table that
+/// is declared as `known`.
 fn takes_keys_of(known: &Declaration, saved: &Declaration, had_fragments: bool) -> bool {
     let mut expected = saved.clone();
     expected.evict = known.evict;

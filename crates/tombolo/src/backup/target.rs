@@ -10,7 +10,6 @@ use crate::table::RawTable;
 use std::collections::HashSet;
 use std::time::Duration;
 use tombolo_data::Value;
-use tombolo_data::encoding::RESERVED;
 use tombolo_data::saved::{Comparison, Found, Piece, Saving};
 use tombolo_platform::current;
 use tombolo_platform::timer;
@@ -86,9 +85,8 @@ impl Target {
         piece: &Piece<'_>,
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
-        if piece.key.starts_with(&RESERVED)
-            && self.table.as_ref().is_some_and(RawTable::takes_collections)
-        {
+        let is_reserved = |table: &RawTable| table.look(|at| at.is_reserved(piece.key));
+        if piece.is_first && self.table.as_ref().is_some_and(is_reserved) {
             return Err(RestoreError::ReservedKey { table: self.report.name.clone() });
         }
         let mut open = match self.open.take() {

@@ -76,20 +76,20 @@ impl<T: Tables> Node<T> {
         self.leaders.defers(&self.cx)
     }
 
-    /// Returns true if this node's copy of `table` was not open when it met `peer`, and the node has
-    /// not merged with any side since. Such a node has never executed a request of the table.
+    /// Returns true if this node's copy of `table` was not open when it met `peer`, and the node
+    /// has not merged with any side since. Such a node has never executed a request of the table.
     pub fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
         self.cx.catalog.has(table) && self.leaders.awaits_first_merge(table, peer)
     }
 
-    /// Returns true if `peer` replicates `table`, but does not take part in the choice of its leader
-    /// yet, because one of the two nodes has not caught up.
+    /// Returns true if `peer` replicates `table`, but does not take part in the choice of its
+    /// leader yet, because one of the two nodes has not caught up.
     pub fn is_merging_with(&self, table: TableId, peer: Incarnation) -> bool {
         self.cx.catalog.has(table) && self.leaders.merging_peers(table).any(|it| it == peer)
     }
 
-    /// The lowest name among this node and the joined peers of its side. With zonal tables, only the peers of
-    /// its own site count.
+    /// The lowest name among this node and the joined peers of its side. With zonal tables, only
+    /// the peers of its own site count.
     pub fn leader_name(&self) -> &str {
         let is_zonal = self.has_zonal_tables();
         let counts = |peer: &&NodeId| !(is_zonal && self.cx.links.is_far(peer.incarnation()));
