@@ -9,7 +9,7 @@
 use crate::mesh::noise::MAX_CLEAR;
 use crate::mesh::packets::{Packet, Packets};
 use crate::mesh::security::Sealer;
-use crate::mesh::send_queue::{FlowId, MIN_TURN, OPS_LIMIT, SendQueue, Tally};
+use crate::mesh::send_queue::{FlowId, MIN_TURN, OPS_LIMIT, SendQueue, Tally, UNDROPPABLE_LIMIT};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -274,6 +274,8 @@ impl Lane {
     pub(crate) fn has_room_for_piece(&self, table: TableId) -> bool {
         let packets = &self.queue.lock().packets;
         packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table)) < ROOM
+            // The huge values of several tables must not add up to the limit that ends the link.
+            && !packets.exceeds_undroppable(UNDROPPABLE_LIMIT / 4)
     }
 
     /// Returns true if a part of a dump may be added.

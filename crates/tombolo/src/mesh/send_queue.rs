@@ -42,7 +42,7 @@ use tombolo_wire::Fragment;
 pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
 
 /// Bytes that may wait for a peer and cannot be dropped. A healthy peer stays far below this limit.
-const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
+pub(super) const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
 
 /// Bytes that a flow may always send in one turn. A packet up to this size is never fragmented.
 pub(crate) const MIN_TURN: usize = 16 * 1024;
@@ -172,7 +172,7 @@ pub(super) struct SendQueue {
     flow_bytes: usize,
     /// The part of `flow_bytes` that an overflow can drop.
     droppable_bytes: usize,
-    /// Size of the largest packet of ops since the queue had nothing to send.
+    /// Size of the largest packet of a flow since the queue had nothing to send.
     largest_packet: usize,
     /// Number of packets that were ever fragmented.
     fragmented: u64,
@@ -193,7 +193,7 @@ impl SendQueue {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Option<usize> {
         debug_assert!(!matches!(flow, Some(FlowId::Ops(_))), "ops go through `push_ops`");
-        if self.len() - self.droppable_bytes > UNDROPPABLE_LIMIT + self.allowance() {
+        if self.exceeds_undroppable(UNDROPPABLE_LIMIT + self.allowance()) {
             return None;
         }
         let Some(id) = flow else { return Some(self.messages.encode(encode)) };
@@ -208,6 +208,7 @@ impl SendQueue {
         flow.after_ops = after_ops;
         self.pushed += length as u64;
         self.flow_bytes += length;
+        self.largest_packet = self.largest_packet.max(length);
         Some(frame_length)
     }
 
@@ -344,7 +345,9 @@ impl SendQueue {
     /// Returns true if the ops of `table` before `position` have left the queue, or were dropped.
     fn have_ops_passed(&self, table: TableId, position: u64) -> bool {
         let ops = self.flows.get(&FlowId::Ops(table));
-        ops.is_none_or(|ops| ops.end - ops.len() as u64 >= position)
+        // After an overflow, the dropped bytes lie behind an unfinished packet, not before it.
+        let is_unfinished = |ops: &Flow| ops.has_overflowed && !ops.rest.is_empty();
+        ops.is_none_or(|ops| !is_unfinished(ops) && ops.end - ops.len() as u64 >= position)
     }
 
     fn release_pongs(&mut self, out: &mut Packets) {
@@ -397,6 +400,14 @@ impl SendQueue {
     /// Returns true if [`SendQueue::fill`] has nothing to do.
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty() && self.flows.is_empty()
+    }
+
+    /// Returns true if more than `limit` bytes wait that are not ops. The unfinished packets of ops
+    /// cannot be dropped either, but each table has at most one.
+    pub(super) fn exceeds_undroppable(&self, limit: usize) -> bool {
+        let bytes = self.len() - self.droppable_bytes;
+        let of_ops = || self.flows.iter().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
+        bytes > limit && bytes - of_ops().map(|(_, flow)| flow.rest.len()).sum::<usize>() > limit
     }
 
     /// Returns the number of bytes that wait in one flow.
@@ -506,6 +517,14 @@ mod tests {
             assert!(wire.bytes_until(b'r') < 3 * MIN_TURN, "{tables} x {count} x {size}");
             assert_eq!(wire.drain().len(), tables as usize * count + 1);
         }
+    }
+
+    #[test]
+    fn one_packet_beyond_the_limit_leaves_room_for_messages() {
+        let mut queue = SendQueue::default();
+        let huge = frame(b's', UNDROPPABLE_LIMIT + MIN_TURN);
+        assert!(queue.push(Some(FlowId::Dump), huge).is_some());
+        assert!(queue.push(None, frame(b'm', 100)).is_some());
     }
 
     #[test]

@@ -122,17 +122,22 @@ fn memory_of(packet: &Vec<u8>) -> usize {
 
 /// Inserts the frames of each `complete` packet into `frames`, where its last fragment was.
 pub(super) fn splice<'a>(
-    mut frames: Vec<&'a [u8]>,
+    frames: Vec<&'a [u8]>,
     complete: &'a [CompletePacket],
 ) -> Result<Vec<&'a [u8]>, LaneError> {
-    // The last packet goes first, so that the positions of the others stay valid.
-    for packet in complete.iter().rev() {
-        let (content, _) = split_packet(&packet.bytes)?.expect("the packet is complete");
-        let mut inner = Vec::new();
-        tombolo_wire::frames(content, |frame| inner.push(frame))?;
-        frames.splice(packet.position..packet.position, inner);
+    if complete.is_empty() {
+        return Ok(frames);
     }
-    Ok(frames)
+    let mut spliced = Vec::with_capacity(frames.len() + complete.len());
+    let mut copied = 0;
+    for packet in complete {
+        spliced.extend_from_slice(&frames[copied..packet.position]);
+        copied = packet.position;
+        let (content, _) = split_packet(&packet.bytes)?.expect("the packet is complete");
+        tombolo_wire::frames(content, |frame| spliced.push(frame))?;
+    }
+    spliced.extend_from_slice(&frames[copied..]);
+    Ok(spliced)
 }
 
 #[cfg(test)]
