@@ -21,6 +21,8 @@ pub(crate) struct Pauses {
     current_until: AtomicU64,
     /// Time before which input may date from a pause that is over.
     old_before: AtomicU64,
+    /// The longest pause in milliseconds that does not make the node fall behind.
+    longest_unnoticed: AtomicU64,
     state: Mutex<State>,
     woken: Notify,
     caught_up: Notify,
@@ -42,6 +44,7 @@ impl Default for Pauses {
         Pauses {
             current_until: AtomicU64::new(u64::MAX),
             old_before: AtomicU64::new(0),
+            longest_unnoticed: AtomicU64::new(0),
             state: Mutex::default(),
             woken: Notify::new(),
             caught_up: Notify::new(),
@@ -62,6 +65,12 @@ impl Pauses {
         self.is_behind(now) || found.0 < self.old_before.load(Acquire)
     }
 
+    /// Returns the longest pause in milliseconds that does not make the node fall behind.
+    #[inline]
+    pub(crate) fn longest_unnoticed(&self) -> u64 {
+        self.longest_unnoticed.load(Acquire)
+    }
+
     /// Notes a sign of life. The next one is due within `longest`.
     pub(super) fn note_sign(&self, now: Millis, longest: Duration) {
         let mut state = self.state.lock();
@@ -72,6 +81,7 @@ impl Pauses {
             state.woken = Some(now);
             self.woken.notify_one();
         }
+        self.longest_unnoticed.store(millis(longest), Release);
         state.due = state.due.max(Some(now.plus(millis(longest))));
         self.publish(&mut state);
     }

@@ -451,9 +451,10 @@ impl RawTable {
     /// has passed by this node's clock is then no proof that its key has expired.
     #[inline]
     pub(crate) fn may_lack_renewals(&self, steady: Millis) -> bool {
+        let pauses = self.mesh().pauses();
         !self.is_strict()
-            && (self.mesh().pauses().is_behind(steady)
-                || self.state.time.is_expiry_check_late(steady))
+            && (pauses.is_behind(steady)
+                || self.state.time.is_expiry_check_late(steady, pauses.longest_unnoticed()))
     }
 
     /// Notes that the task of [`RawTable::tell_expiries`] runs.

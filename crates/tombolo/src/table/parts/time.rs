@@ -1,13 +1,14 @@
 //! The time by which the readers of a table see expiries.
 
-use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Relaxed};
 use tombolo_core::Millis;
 
 /// Milliseconds since the last check for expiries that indicate a short pause of the process. The
-/// checks are 50 ms apart. The range has an end, because the checks may have stopped for good, and
-/// because the node notices a longer pause by itself.
-const SHORT_PAUSE: Range<u64> = 150..1_000;
+/// checks are 50 ms apart.
+const SHORT_PAUSE: u64 = 150;
+
+/// Milliseconds by which the short pauses overlap with those that the node notices by itself.
+const PAUSE_OVERLAP: u64 = 400;
 
 /// The cluster time, or in a strict table the time of its log. Readers take no lock.
 #[derive(Default)]
@@ -46,9 +47,17 @@ impl Time {
     }
 
     /// Returns true if the next check for expiries is so late that the process may have paused.
+    ///
+    /// The node itself notices a pause of more than `longest_unnoticed` milliseconds. A check that
+    /// is even later does not count, because the checks may have stopped for good.
     #[inline]
-    pub(in crate::table) fn is_expiry_check_late(&self, steady: Millis) -> bool {
-        SHORT_PAUSE.contains(&steady.0.saturating_sub(self.expiries_checked.load(Relaxed)))
+    pub(in crate::table) fn is_expiry_check_late(
+        &self,
+        steady: Millis,
+        longest_unnoticed: u64,
+    ) -> bool {
+        let age = steady.0.saturating_sub(self.expiries_checked.load(Relaxed));
+        (SHORT_PAUSE..longest_unnoticed + PAUSE_OVERLAP).contains(&age)
     }
 }
 
