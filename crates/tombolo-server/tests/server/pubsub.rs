@@ -355,7 +355,7 @@ fn every_kind_of_subscriber_loses_its_connection_if_it_has_missed_a_message() {
 }
 
 #[apply(simulated)]
-fn more_changes_than_a_table_keeps_end_its_subscribers_and_empty_the_caches() {
+fn larger_values_than_a_table_keeps_still_reach_its_subscribers_and_caches() {
     let (server, mut client) = server();
     client.ask("config set notify-keyspace-events EA", "+OK|");
     let mut subscriber = server.connect();
@@ -365,8 +365,8 @@ fn more_changes_than_a_table_keeps_end_its_subscribers_and_empty_the_caches() {
     let value = vec![b'v'; 3 << 20];
     client.command(&[b"MSET", b"a", &value, b"b", &value, b"c", &value]);
     client.expect("+OK\r\n");
-    subscriber.expect_end();
-    cache.expect(">2\r\n$10\r\ninvalidate\r\n_\r\n");
+    ["a", "b", "c"].iter().for_each(|key| assert_eq!(subscriber.reply()[2], *key));
+    cache.expect(">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n");
 }
 
 #[apply(simulated)]

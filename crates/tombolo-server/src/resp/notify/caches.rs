@@ -157,8 +157,11 @@ impl Readers {
         // invalidation, never a missed one.
         let seen = table.last_write(key);
         let mut known = lock(&self.0);
-        // Replace the client's earlier read, so that only its latest version is compared.
-        known.forget(client, key);
+        // An earlier read stays, because the client may still cache its reply. Its invalidation
+        // would otherwise be lost if the key has changed since, and that is not reported yet.
+        if known.readers.get(key).is_some_and(|all| all.iter().any(|(it, _)| *it == client)) {
+            return;
+        }
         known.bytes += OVERHEAD;
         if let Some(readers) = known.readers.get_mut(key) {
             readers.push((client, seen));

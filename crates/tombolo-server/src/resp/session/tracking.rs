@@ -102,9 +102,10 @@ impl Tracking {
 
     /// Notes keys that are about to be read, unless the client does not cache them.
     fn reads<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) {
+        // A client in broadcast mode caches its reads too, although they need no tracking.
+        self.command.is_cached |= self.options.broadcast || self.caches();
         if self.caches() {
             let Followed { table, readers, .. } = &*self.followed;
-            self.command.is_cached = true;
             keys.for_each(|key| readers.note(&self.notifier.caches, self.client, table, key));
         }
     }
