@@ -398,7 +398,7 @@ impl Led {
             self.leadership.want();
         }
         // An `eventual` table needs a leader from its first request on, which may come at any time.
-        self.advance_merges(cx, replicated);
+        self.advance_merges(cx, now, replicated);
         if !self.leadership.is_wanted() {
             return;
         }
@@ -430,7 +430,12 @@ impl Led {
     }
 
     /// Takes up new peers, and moves the merging ones towards a common leader.
-    fn advance_merges(&mut self, cx: &mut Context<impl Tables>, replicated: &Replicated) {
+    fn advance_merges(
+        &mut self,
+        cx: &mut Context<impl Tables>,
+        now: Millis,
+        replicated: &Replicated,
+    ) {
         let mut outbox = Outbox::new();
         for peer in replicated.peers() {
             if cx.is_far(self.table, peer) {
@@ -445,7 +450,7 @@ impl Led {
             let side = self.side(cx);
             let Led { table, merges, leadership, .. } = self;
             cx.catalog.with(*table, |table| {
-                let node = MergingNode { table, is_open, side: &side, replicated, leadership };
+                let node = MergingNode { now, table, is_open, side: &side, replicated, leadership };
                 merges.advance(&node, &mut outbox);
             });
         }

@@ -16,7 +16,8 @@
 //! only add a second leader, and serve data that it knows to be outdated:
 //!
 //! - **A side that is merely behind waits.** That is a side which has no write that the peer lacks,
-//!   and is not larger than the peer's side. In the example, A waits unless a client wrote to A.
+//!   such as A in the example, unless a client wrote to A. If it has more nodes than the other
+//!   side, it waits for half a second at most, which is enough for a small merge.
 //! - **A copy that was not open when the link came up waits,** because it has never had a leader.
 //!
 //! Both waits end once the node has merged with a side that serves. The node may even lead that
@@ -35,8 +36,12 @@ use crate::message::AtomicMessage;
 use crate::store::Store;
 use crate::sync::Checkpoint;
 use crate::table::Table;
+use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+
+/// Milliseconds for which the larger side waits for a merge, if it is merely behind.
+const LARGER_SIDE_WAIT: u64 = 500;
 
 /// The messages that a step produces, each with its receiver.
 pub(super) type Outbox = Vec<(Incarnation, AtomicMessage)>;
@@ -55,12 +60,17 @@ pub(super) struct PeerMerges {
     deferring: BTreeSet<Incarnation>,
     /// True once this node has merged with a peer whose copy opened before its own.
     has_joined_side: bool,
+    /// True if the table has had a write. An empty table is merged at once, so its first leader
+    /// waits even for peers that defer. The first write then goes to the final leader.
+    has_writes: bool,
 }
 
 #[derive(Debug)]
 struct MergingPeer {
     stage: MergeStage,
     role: MergeRole,
+    /// The end of the wait for the peer, if this node's side has been the larger one.
+    wait_ends: Option<Millis>,
     /// True if the peer was last told that this node defers.
     is_deferred_to: bool,
     /// This node's writes after its latest merge with a third side, if one has ended since the two
@@ -117,7 +127,8 @@ impl PeerMerges {
     pub(super) fn is_awaited(&self, peer: Incarnation, leadership: &Leadership) -> bool {
         match self.merging.get(&peer).map(|it| &it.role) {
             Some(MergeRole::Closed | MergeRole::OpenedLater) => {
-                !self.has_joined_side && !self.deferring.contains(&peer)
+                let may_pass = self.has_writes && self.deferring.contains(&peer);
+                !self.has_joined_side && !may_pass
             }
             // A follower may see only a part of its side, so the leader decides for all.
             Some(MergeRole::Undecided | MergeRole::Behind(_)) => {
@@ -167,6 +178,7 @@ impl PeerMerges {
         self.merging.entry(peer).or_insert(MergingPeer {
             stage: MergeStage::Syncing,
             role: if was_open { MergeRole::Undecided } else { MergeRole::Closed },
+            wait_ends: None,
             is_deferred_to: false,
             writes_of_third_side: None,
         });
@@ -201,6 +213,7 @@ impl PeerMerges {
 
     /// Moves each merging peer on as far as the syncs, the reports and its messages allow.
     pub(super) fn advance<S: Store>(&mut self, node: &MergingNode<'_, S>, outbox: &mut Outbox) {
+        self.has_writes = self.has_writes || !node.table.seen().is_empty();
         for peer in self.merging().collect::<Vec<_>>() {
             let it = self.merging.get_mut(&peer).expect("the peer is merging");
             if it.advance_stage(peer, node) {
@@ -220,10 +233,10 @@ impl PeerMerges {
             let defers = match &it.role {
                 MergeRole::OpenedLater => !self.has_joined_side,
                 // If neither side lacks anything, both wait, and the merge takes no time.
-                MergeRole::Behind(missed) => {
+                MergeRole::Behind(missed) if it.wait_ends.is_none() => {
                     may_serve && !missed.is_empty() && !node.leadership.is_served()
                 }
-                MergeRole::Closed | MergeRole::Undecided | MergeRole::Independent => false,
+                _ => false,
             };
             if core::mem::replace(&mut it.is_deferred_to, defers) != defers {
                 outbox.push((peer, AtomicMessage::Defer { defers }));
@@ -278,11 +291,15 @@ impl MergingPeer {
         // The first message of a sync response is also a report of the peer's writes.
         let has_reported = node.replicated.is_synced_with(peer)
             || !matches!(table.checkpoint(peer), Checkpoint::Asked | Checkpoint::Closed);
+        if is_larger {
+            self.wait_ends.get_or_insert(node.now.plus(LARGER_SIDE_WAIT));
+        }
+        let has_waited = self.wait_ends.is_some_and(|end| node.now >= end);
         self.role = match &self.role {
             MergeRole::Closed if !node.is_open && node.leadership.is_ready(peer) => {
                 MergeRole::OpenedLater
             }
-            MergeRole::Undecided | MergeRole::Behind(_) if is_larger => MergeRole::Independent,
+            MergeRole::Undecided | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
             MergeRole::Undecided if has_reported && is_ahead() => MergeRole::Independent,
             MergeRole::Undecided if has_reported => {
                 MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
@@ -301,6 +318,7 @@ impl MergingPeer {
 
 /// The state of this node that its merges depend on.
 pub(super) struct MergingNode<'a, S> {
+    pub(super) now: Millis,
     pub(super) table: &'a Table<S>,
     /// True if this node's copy of the table is open.
     pub(super) is_open: bool,

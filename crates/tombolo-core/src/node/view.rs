@@ -31,8 +31,8 @@ pub struct TableView {
     pub writable: bool,
     /// The linked peers with which the table is not synced yet. Empty if the table is complete.
     pub missing: Vec<Incarnation>,
-    /// The linked peers that do not take part in the choice of the table's leader yet, because one
-    /// end of the link has not caught up.
+    /// The linked peers with an open copy that do not take part in the choice of the table's leader
+    /// yet, because one end of the link has not caught up.
     pub merging: Vec<Incarnation>,
     /// The linked peers that declare the table differently, with their declarations.
     pub mismatches: Vec<(Incarnation, Declaration)>,

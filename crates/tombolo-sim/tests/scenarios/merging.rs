@@ -58,15 +58,27 @@ fn sides_that_have_both_written_keep_their_leaders() {
 }
 
 #[test]
-fn the_larger_side_goes_on_although_only_the_other_side_has_written() {
-    let heal = slow_sync(1, 0);
-    scenario(3, &format!("{PARTITION}claim 0 k v\nwait 50\n{heal}leads 1\n{ONE_LEADER}"));
+fn the_larger_side_waits_only_briefly_if_only_the_other_side_has_written() {
+    let script = "claim 0 k v
+        wait 50
+        heal 1 0
+        link 1 0
+        come 1 0 begun
+        hold 0 1 messages 900
+        wait 100
+        fails leads 1
+        wait 450
+        leads 1
+        expect 1 k -
+        ";
+    scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}"));
 }
 
 /// Node 2 could not hand the replies of node 0 to its clients without the earlier writes of node 0.
 #[test]
 fn a_leader_stays_until_its_followers_have_the_writes_of_the_other_side() {
     let script = "claim 0 k v
+        claim 1 j v
         wait 50
         hold 1 2 messages 500
         heal 0 1

@@ -9,8 +9,8 @@ const READ: &str = "XREADGROUP GROUP g c COUNT 9 STREAMS k0 >";
 /// Plays `before` in a split, breaks off the sync of `asker` with `source`, and plays `after`.
 /// Does so after one record, after two, and so on up to nine.
 fn wherever_the_sync_breaks(before: &str, [asker, source]: [usize; 2], after: &str) {
-    // The first six frames have no records, and each later one has one.
-    for frames in 7..16 {
+    // The first five or six frames have no records, and each later one has one.
+    for frames in 6..16 {
         on_two_nodes(&format!(
             "{SPLIT} \n {before}
              heal 0 1 \n link 0 1 \n come {asker} {source} asked
@@ -79,7 +79,7 @@ fn a_gap_with_more_entries_of_other_runs_than_are_searched_raises_an_alarm() {
         on_two_nodes(&format!(
             "{SPLIT} \n send 0 {ADD} \n send 1 {}
              heal 0 1 \n link 0 1 \n come 1 0 asked
-             deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 10
+             deliver 1 0 messages 99 \n answer 0 1 99 \n deliver 0 1 messages 9
              {SPLIT} \n gave-up 1 -
              send 1 XGROUP CREATE k0 h $ \n gave-up 1 {alarm}
              send 1 XGROUP DESTROY k0 h",

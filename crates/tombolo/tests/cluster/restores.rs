@@ -346,6 +346,7 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
     let altered = Declaration { policy: Policy::LastWriterWins, ..plain.declaration() };
     node.admin().alter("plain", altered).await.unwrap();
     let report = try_restore(&node, file, RestoreOptions::default()).await.unwrap();
-    assert!(report.tables.iter().all(|table| table.added + table.same == 100), "{report:?}");
+    let keys: u64 = report.tables.iter().map(|table| table.added + table.same).sum();
+    assert_eq!(keys, 300, "{report:?}");
     assert!(content(&plain).contains(&(b"\xffT\xff:099".to_vec(), b"value:099".to_vec())));
 }

@@ -183,13 +183,14 @@ impl<T: Tables> Node<T> {
         let known = &self.cx.catalog[id];
         let state = &self.replication[id];
         let is_missing = |peer: &Incarnation| !state.has_content_of(&self.cx, id, *peer);
+        let is_open = self.leaders.open_copies(id);
         TableView {
             id,
             name: known.name.clone(),
             declaration: known.declaration.clone(),
             writable: known.writable,
             missing: self.partners(id).filter(is_missing).collect(),
-            merging: self.leaders.merging_peers(id).collect(),
+            merging: self.leaders.merging_peers(id).filter(|peer| is_open(*peer)).collect(),
             mismatches: known
                 .mismatches
                 .iter()
