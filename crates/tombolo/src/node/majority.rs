@@ -15,7 +15,7 @@
 //!
 //! Within the majority, a node that cannot serve the strict tables leaves the clients to a peer
 //! that can. That never changes which side has the clients, and never leaves that side without any
-//! node for them.
+//! node for them. The scope `site` ignores the strict tables, because they depend on other sites.
 
 use crate::node::Node;
 use tombolo_status::FailoverScope;
@@ -34,13 +34,17 @@ impl Node {
     /// node that returns from a partition first gets the writes that it has missed. A peer from
     /// the other side of a partition never counts while the two sides have separate leaders.
     ///
-    /// A node that does not serve the strict tables has no majority while a linked peer in its
-    /// scope serves them.
+    /// A node that does not serve the strict tables has no majority while a linked peer serves
+    /// them, unless its scope is one of several sites.
     pub fn lacks_majority(&self) -> Option<String> {
         let engine = self.engine();
         let site = self.failover_site();
         let voters = self.deciding_voters();
-        if let Some(why) = self.strict_obstacle(voters.is_some(), site.as_deref()) {
+        // After a fault between sites, the nodes of a site regain the strict tables one by one.
+        // The clients of zonal tables must not be disconnected for that.
+        if site.is_none()
+            && let Some(why) = self.strict_obstacle(voters.is_some())
+        {
             engine.membership().note_cut_off();
             return Some(format!("the strict tables are not served: {why}"));
         }
@@ -92,13 +96,12 @@ impl Node {
     }
 
     /// Returns the reason why this node does not serve the strict tables, if clients should avoid
-    /// the node for it: because the tables are `required`, or a peer in `site` serves them.
-    fn strict_obstacle(&self, required: bool, site: Option<&[String]>) -> Option<String> {
+    /// the node for it: because the tables are `required`, or a peer serves them.
+    fn strict_obstacle(&self, required: bool) -> Option<String> {
         let strict = &self.handle.strict;
         strict.has_tables().then_some(())?;
         let why = strict.outage()?;
-        let can_take_over =
-            |name: &String| name != self.name() && site.is_none_or(|site| site.contains(name));
+        let can_take_over = |name: &String| name != self.name();
         (required || strict.serving_nodes().iter().any(can_take_over)).then_some(why)
     }
 
