@@ -101,7 +101,10 @@ enum MergeRole {
     Undecided,
     /// This copy was open, and had no write that the peer lacked. It lacked these writes.
     Behind(VersionVector),
-    /// This copy was open, and its side goes on with its own leader.
+    /// This copy was open, and had writes that the peer lacked, or that another merging peer had
+    /// lacked before. Its side goes on with its own leader.
+    Ahead,
+    /// This copy was open, and its side goes on with its own leader for another reason.
     Independent,
 }
 
@@ -134,7 +137,7 @@ impl PeerMerges {
             Some(MergeRole::Undecided | MergeRole::Behind(_)) => {
                 leadership.leads() && self.is_other_side(peer, leadership)
             }
-            Some(MergeRole::Independent) | None => false,
+            Some(MergeRole::Ahead | MergeRole::Independent) | None => false,
         }
     }
 
@@ -172,16 +175,25 @@ impl PeerMerges {
     /// Makes `peer` a merging peer, unless it is known already. `was_open` is true if this node's
     /// copy was open when the two nodes began to replicate the table.
     pub(super) fn meet(&mut self, peer: Incarnation, was_open: bool) {
-        if self.merged.contains(&peer) {
+        if self.merged.contains(&peer) || self.merging.contains_key(&peer) {
             return;
         }
-        self.merging.entry(peer).or_insert(MergingPeer {
-            stage: MergeStage::Syncing,
-            role: if was_open { MergeRole::Undecided } else { MergeRole::Closed },
+        // The links to another side come up one by one. A later peer may already have this node's
+        // writes from an earlier peer, but that does not make this node's side merely behind.
+        let role = match was_open {
+            true if self.merging.values().any(|it| it.role == MergeRole::Ahead) => MergeRole::Ahead,
+            true => MergeRole::Undecided,
+            false => MergeRole::Closed,
+        };
+        let stage = MergeStage::Syncing;
+        let met = MergingPeer {
+            stage,
+            role,
             wait_ends: None,
             is_deferred_to: false,
             writes_of_third_side: None,
-        });
+        };
+        self.merging.insert(peer, met);
     }
 
     /// Counts a peer in another site of a zonal table as merged. The two never share a leader, so
@@ -300,7 +312,7 @@ impl MergingPeer {
                 MergeRole::OpenedLater
             }
             MergeRole::Undecided | MergeRole::Behind(_) if has_waited => MergeRole::Independent,
-            MergeRole::Undecided if has_reported && is_ahead() => MergeRole::Independent,
+            MergeRole::Undecided if has_reported && is_ahead() => MergeRole::Ahead,
             MergeRole::Undecided if has_reported => {
                 MergeRole::Behind(node.reported(peer).beyond(&table.seen()))
             }
