@@ -218,6 +218,15 @@ impl Leaders {
         })
     }
 
+    /// Returns true if `peer` is in another site, while this node's site has two leaders of a zonal
+    /// table.
+    pub(super) fn is_between_sides(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
+        self.tables.values().any(|Led { table, leadership, merges, .. }| {
+            merges.merging().any(|it| merges.is_other_side(it, leadership))
+                && cx.is_far(*table, peer)
+        })
+    }
+
     /// Returns true if this node waits for a merge, while another side serves the table.
     pub(super) fn defers(&self, cx: &Context<impl Tables>) -> bool {
         self.tables.values().any(|Led { table, merges, .. }| {

@@ -70,6 +70,13 @@ impl<T: Tables> Node<T> {
         self.leaders.is_on_other_side(peer)
     }
 
+    /// Returns true if the linked `peer` is in another site, while two sides of this node's site
+    /// are merging a zonal table. The peer takes no part in that merge, so it belongs to neither
+    /// side, and only one of them may count it for a majority.
+    pub fn is_between_sides(&self, peer: Incarnation) -> bool {
+        self.leaders.is_between_sides(&self.cx, peer)
+    }
+
     /// Returns true if this node executes no requests of some table until it has merged with a side
     /// that does. Clients belong on that side, which counts this node for its majority.
     pub fn defers_to_other_side(&self) -> bool {

@@ -188,7 +188,12 @@ impl Membership {
             let node = driver.lock_for(None);
             let awaited = node.liveness().awaited();
             let own_side = awaited.filter(|peer| !node.is_on_other_side(peer.incarnation()));
-            own_side.map(|peer| peer.name.clone()).collect()
+            // A remote peer goes on counting for the side that has kept its majority.
+            let was_cut_off = self.was_cut_off.load(Relaxed);
+            own_side
+                .filter(|peer| !(was_cut_off && node.is_between_sides(peer.incarnation())))
+                .map(|peer| peer.name.clone())
+                .collect()
         };
         if links.mesh().has_ended() {
             // A node that has stopped no longer tells its failure detector that links end.
