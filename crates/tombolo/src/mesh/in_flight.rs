@@ -11,8 +11,17 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Initial and smallest size of the window, in bytes.
+/// Initial size of the window, in bytes. It is also the smallest size, except on a thin path.
 const LEAST: u64 = 128 * 1024;
+
+/// Size of the window on a thin path, in bytes: two ordinary pieces, so that the path stays busy.
+///
+/// At 400 KB/s, a window of [`LEAST`] bytes delays every other message by 0.4 s in each direction.
+/// The election of a leader takes several round trips, and would stop writers for seconds.
+const THIN_PATH_WINDOW: u64 = LEAST / 2;
+
+/// Extra delay above which a path is too thin for a window of [`LEAST`] bytes.
+const THIN_PATH_DELAY: Duration = Duration::from_millis(100);
 
 /// Largest size of the window, in bytes.
 const MOST: u64 = 8 * 1024 * 1024;
@@ -80,14 +89,15 @@ impl Default for InFlight {
 }
 
 impl Flow {
+    /// One piece never fills the window, so that it leaves room for the sync of another table.
     fn is_full(&self) -> bool {
-        self.sent.saturating_sub(self.taken) >= self.window
+        self.ends.len() > 1 && self.sent.saturating_sub(self.taken) >= self.window
     }
 
     /// Notes that a piece `took` a time. Returns the baseline.
     fn measure(&mut self, took: Duration) -> Duration {
         let (least, since) = &mut self.least;
-        if since.elapsed() > REMEMBERED && self.window == LEAST {
+        if since.elapsed() > REMEMBERED && self.window <= LEAST {
             *least = took;
             *since = Instant::now();
         }
@@ -104,7 +114,11 @@ impl Flow {
         // The pieces of the next round trip still show the old window.
         if has_waited && self.shrunk.elapsed() >= baseline {
             // An oversized window delays writers, while a small one only slows the sync.
-            self.window = (self.window / 8 * 7).max(LEAST);
+            if self.window > LEAST {
+                self.window = (self.window / 8 * 7).max(LEAST);
+            } else if took > baseline + THIN_PATH_DELAY.max(self.round_trip) {
+                self.window = THIN_PATH_WINDOW;
+            }
             self.shrunk = Instant::now();
         }
         // Only a full window grows: otherwise the window was not the limit.
@@ -209,6 +223,20 @@ mod tests {
                 assert!(pieces.flow.lock().window <= most * LEAST, "{each} ms, at {now} ms");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thin_path_carries_two_pieces_at_a_time() {
+        let pieces = InFlight::default();
+        pieces.sent(1);
+        pieces.taken(1);
+        pieces.sent(1);
+        tokio::time::advance(2 * THIN_PATH_DELAY).await;
+        pieces.taken(2);
+        pieces.sent(weight_of_piece(usize::MAX));
+        assert!(pieces.have_room(), "one large value leaves room for other tables");
+        pieces.sent(1);
+        assert!(!pieces.have_room());
     }
 
     #[test]

@@ -7,11 +7,12 @@
 //! Each scene has a *control*, which lacks the cause of the wait: for example, its links are wide.
 //! If a scene fails and its controls pass, the failure is due to that cause, and not to the scene.
 //!
-//! The rates must be fair to the nodes. A sync keeps at least 160 KiB in flight on a link (its
-//! smallest window and one chunk), and a write may wait behind those bytes once in each direction.
-//! At 400 KB/s that takes 0.8 s. At 100 KB/s it would exceed the limit of 2 s without any bug.
+//! The rates must be fair to the nodes. A sync keeps at least two chunks of 32 KiB in flight on a
+//! link, and a message may wait behind those bytes in each direction. At 400 KB/s a round trip then
+//! takes 0.3 s. At 100 KB/s an election would exceed the limit of 2 s without any bug.
 
 mod burst;
+mod election;
 mod restart;
 mod returning;
 mod subscribing;
