@@ -192,6 +192,7 @@ listed! {
         EmptySiteWaited,
         BurstCrossed,
         SubscriptionsJudged,
+        ElectionJudged,
     }
 }
 

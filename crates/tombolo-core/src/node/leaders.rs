@@ -269,6 +269,14 @@ impl Leaders {
         }
     }
 
+    /// Returns true if the election of `table` waits for the first announcement of a peer.
+    pub(super) fn awaits_announcement(&self, cx: &Context<impl Tables>, table: TableId) -> bool {
+        let Some(led @ Led { leadership, .. }) = self.tables.get(&table) else { return false };
+        leadership.is_wanted()
+            && !leadership.following().lease
+            && led.side(cx).into_iter().any(|peer| !leadership.has_announced(peer))
+    }
+
     /// Returns true if only another event can give this part anything to do for a table.
     pub(super) fn is_at_rest(
         &self,
@@ -285,6 +293,7 @@ impl Leaders {
         requests.is_empty()
             && leadership.former().is_none()
             && self.merging_peers(table).next().is_none()
+            && !self.awaits_announcement(cx, table)
             && (!leadership.is_wanted() || trusts_all())
     }
 }
@@ -438,6 +447,19 @@ impl Led {
         self.merges.merged().iter().copied().filter(|peer| !cx.is_far(self.table, *peer)).collect()
     }
 
+    /// Returns true if the election goes on without `peer`, which is unresponsive and has never
+    /// taken part. For example, C is suspended when the first `INCR` in an `eventual` table makes A
+    /// and B elect a leader.
+    ///
+    /// The peer may be electing a leader too, and may find this node unresponsive. So only a peer
+    /// with a higher id than the leader's is skipped: two linked nodes then never both lead.
+    fn skips(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
+        let Some(route) = &self.leadership.following().route else { return false };
+        !self.leadership.has_announced(peer)
+            && cx.liveness.is_unresponsive(peer)
+            && cx.members.find(peer).is_some_and(|known| route.leader < known.member.id)
+    }
+
     /// Takes up new peers, and moves the merging ones towards a common leader.
     fn advance_merges(
         &mut self,
@@ -506,13 +528,14 @@ impl Led {
         peers: &BTreeSet<Incarnation>,
         doubted: &BTreeSet<Incarnation>,
     ) {
+        let electors = peers.iter().copied().filter(|peer| !self.skips(cx, *peer)).collect();
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));
         let merging = self.merges.merging();
         let awaited: Vec<_> =
             merging.filter(|it| self.merges.is_awaited(*it, leadership)).collect();
-        leadership.settle(now, peers, doubted, &awaited, asking);
+        leadership.settle(now, &electors, doubted, &awaited, asking);
         let route = leadership.following().route.as_ref();
         let relay = route.and_then(|it| Some(Relay { leader: it.path[0], parent: it.parent()? }));
         let children = peers.iter().copied().filter(|peer| leadership.is_child(*peer)).collect();

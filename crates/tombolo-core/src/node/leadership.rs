@@ -120,6 +120,12 @@ impl Leadership {
         self.ready.contains(&peer)
     }
 
+    /// Returns true if the linked peer has made an announcement, so that it takes part in the
+    /// election.
+    pub(super) fn has_announced(&self, peer: Incarnation) -> bool {
+        self.heard.contains_key(&peer)
+    }
+
     /// Returns true if the linked peer has announced that it leads.
     pub(super) fn is_leader(&self, peer: Incarnation) -> bool {
         self.route_of(peer).is_some_and(|route| route.parent().is_none())

@@ -4,8 +4,8 @@ use crate::memory::{Memory, NOW, me, peer};
 use crate::peers::{begun, declaration, links, receives, session, tick, told};
 use tombolo_core::{
     Asking, AtomicMessage, Begin, Declaration, Done, Dot, Effect, Event, Following, JoinState,
-    Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route, Standing, SyncBody,
-    TableId, Tables,
+    LinkSample, Member, Message, Met, Millis, Node, NodeId, Refused, Reply, Request, Route,
+    Standing, SyncBody, TableId, Tables,
 };
 
 fn named(name: &str) -> NodeId {
@@ -239,6 +239,30 @@ fn a_leader_executes_nothing_before_a_sync_that_follows_the_lease() {
     assert!(!leads(&node));
     syncs(&mut node, &peer(), effects, Begin::default());
     assert!(leads(&node));
+}
+
+/// A peer with a lower id may skip this node in turn, and then both would lead.
+#[test]
+fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
+    for (other, is_skipped) in [(named("z"), true), (named("a"), false)] {
+        let mut node = begun();
+        node.create(NOW, "t", Declaration::default()).unwrap();
+        let address = format!("{}:1", other.name);
+        let own = node.members().me().member.clone();
+        let members = vec![Member { id: other.clone(), address, linked_to: Vec::new(), ..own }];
+        node.handle(NOW, Event::Linked { peer: other.clone(), site: String::new(), members });
+        let effects = receives(&mut node, &other, declaration());
+        merges(&mut node, &other, effects);
+        node.collect_leases(NOW, table());
+        assert!(node.awaits_peers(), "the driver must probe the peer");
+        let mut leads_with = |probe_age| {
+            let sample = LinkSample { probe_age, ..LinkSample::default() };
+            node.handle(NOW, Event::LinksSampled(vec![(other.incarnation(), sample)]));
+            tick(&mut node, NOW.0);
+            node.tables().with(table(), |table| table.leads())
+        };
+        assert_eq!([0, 700, 0].map(&mut leads_with), [false, is_skipped, false]);
+    }
 }
 
 /// The later attempt may have told the asker that nothing was done.

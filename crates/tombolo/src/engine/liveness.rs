@@ -70,15 +70,15 @@ impl LinkMonitor {
     /// Probes the peers whose answers are urgent. Call this at the end of each tick.
     ///
     /// `awaited` are the tables in which a writer has begun to wait since the previous call.
-    /// `is_opening` is true if a new table waits for the peers' declarations.
-    pub(super) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, is_opening: bool) {
+    /// `awaits_peers` is true if a table waits for the peers' declarations, or for their routes.
+    pub(super) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, awaits_peers: bool) {
         self.awaited.extend(awaited.into_iter().map(|table| (table.id(), table)));
         self.awaited.retain(|id, table| {
             table.acks().acked() < table.acks().written() && engine.table(*id).is_some()
         });
         self.read_until = steady();
         let is_urgent =
-            self.has_waiting_writers() || is_opening || engine.links.topics().has_waiters();
+            self.has_waiting_writers() || awaits_peers || engine.links.topics().has_waiters();
         for link in engine.mesh().links().iter() {
             // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
             if is_urgent || link.activity.heartbeat_age(self.read_until) >= millis(TICK) {

@@ -95,15 +95,15 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         engine.membership.check_unsure(&engine.driver);
-        let is_opening = {
+        let awaits_peers = {
             let mut node = engine.driver.lock();
             // A reading from before a long wait for the lock would look like a jump of the clock.
             engine.handle_in(&mut node, Event::Tick { wall: wall() });
-            node.is_opening()
+            node.awaits_peers()
         };
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.tables.nudge_awaited();
-        monitor.probe(&engine, awaited, is_opening);
+        monitor.probe(&engine, awaited, awaits_peers);
         engine.mesh().batching().tick();
         engine.mesh().schedule_flush();
     }

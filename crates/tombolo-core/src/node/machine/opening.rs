@@ -47,11 +47,15 @@ impl<T: Tables> Node<T> {
         obstacles
     }
 
-    /// Returns true if a table of a node that has joined is not open yet. It does not wait for the
-    /// declaration of a peer that is [unresponsive](crate::PeerState::Unresponsive).
-    pub fn is_opening(&self) -> bool {
-        let is_closed = |id: &TableId| self.cx.catalog.get(*id).is_some_and(|it| !it.writable);
-        self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_closed)
+    /// Returns true if a table of a node that has joined is not open yet, or is electing its first
+    /// leader. The driver must then probe the peers, because neither step waits for a peer that is
+    /// [unresponsive](crate::PeerState::Unresponsive).
+    pub fn awaits_peers(&self) -> bool {
+        let is_waiting = |id: &TableId| {
+            self.cx.catalog.get(*id).is_some_and(|it| !it.writable)
+                || self.leaders.awaits_announcement(&self.cx, *id)
+        };
+        self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_waiting)
     }
 
     /// Joins if that is allowed, and sends the new join state to the peers.

@@ -77,6 +77,7 @@ pub(super) async fn direct(director: Director, scene: Scene, is_control: bool) {
         Scene::SiteRestarts => run.site_restarts().await,
         Scene::Burst => run.burst().await,
         Scene::Subscribe => run.subscribe().await,
+        Scene::FirstElection => run.first_election().await,
     }
     run.director.judge_end().await;
 }
@@ -147,9 +148,12 @@ impl SceneRun {
     }
 
     async fn create_table(&self, name: &str, arguments: &str) {
+        self.create_through(self.director.cluster.any_member(), name, arguments).await;
+    }
+
+    async fn create_through(&self, node: &'static Node, name: &str, arguments: &str) {
         let cluster = self.director.cluster;
         let create = format!("TOMBOLO CREATE {name} {arguments}");
-        let node = cluster.any_member();
         while let Err(miss) = client::ask(cluster, node, &create).await {
             if now() > seconds(60) {
                 fail(Promise::Serves, format!("{create}: {}", miss.text()));

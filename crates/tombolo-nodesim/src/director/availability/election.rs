@@ -1,0 +1,48 @@
+//! Tables elect their first leader while an idle follower is frozen.
+//!
+//! A new table has no leader yet, and an eventual table has none before its first atomic operation.
+//! Suppose that n3 is frozen, and a client of n2 then sends the first `INCR`. That command needs
+//! only n2 and the future leader n1, so it must not wait until the links to n3 time out.
+
+use super::super::seconds;
+use super::{EVENTUAL, ORDERED, SceneRun, ZONAL, any_of, must_ask};
+use crate::story::see;
+use crate::verdict::{Action, Sight};
+use crate::work::probes::{Probes, check_wait};
+use tokio::time::sleep;
+use tombolo_world::chance::{self, one_of, percent};
+use tombolo_world::now;
+
+impl SceneRun {
+    pub(super) async fn first_election(&mut self) {
+        let cluster = self.director.cluster;
+        self.create_tables(&[ORDERED]).await;
+        // `create_tables` would send an atomic operation to this table.
+        self.create_table("unused", EVENTUAL.1).await;
+        sleep(chance::millis(2_000..8_000)).await;
+        let mut healthy = cluster.members();
+        // The first node will lead, and a client may wait for a leader that fails.
+        let follower = healthy.remove(chance::within(1..healthy.len() as u64) as usize);
+        if !self.is_control {
+            self.director.strike(Action::Freeze, follower).await;
+        }
+        sleep(chance::millis(0..one_of([10, 1_000]))).await;
+        let node = any_of(&healthy);
+        let began = now();
+        let table = if percent(40) {
+            self.create_through(node, "fresh", one_of([ORDERED, EVENTUAL, ZONAL]).1).await;
+            "fresh"
+        } else {
+            "unused"
+        };
+        must_ask(&mut self.client(node, table).await, "INCR count").await;
+        check_wait(began, || format!("the first INCR in {table} on {}", node.name()));
+        let mut probes = Probes::new(cluster);
+        healthy.iter().for_each(|node| probes.start(node, table, &["INCR count"]));
+        // The follower wakes before or after its links have timed out.
+        sleep(one_of([seconds(0), seconds(1), seconds(5)])).await;
+        self.heal().await;
+        probes.stop().await;
+        see(Sight::ElectionJudged);
+    }
+}
