@@ -248,28 +248,36 @@ impl Director {
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
-    /// Returns true if more than half of the members in the status of `node` are not linked with
-    /// it, and may be running.
-    async fn is_in_minority(&self, node: &'static Node) -> bool {
-        let Ok(body) = client::http(self.cluster, node, "GET /api/v1/status", &[]).await else {
-            return false;
+    /// Returns true if `node` cannot have a majority (`docs/failover.md`, "The majority"). This
+    /// follows from the simulated network and processes alone, and not from what the node says.
+    ///
+    /// A member whose process has ended is left out, because the node may know that it has ended.
+    /// So is a member that the node may never have heard of.
+    fn is_in_minority(&self, node: &Node) -> bool {
+        let mut electorate = self.cluster.members();
+        electorate.retain(|it| !self.cluster.plan.has_site_scope || it.site() == node.site());
+        let is_present =
+            |it: &Node| it.runs() && network::between(node.machine.ip, it.machine.ip).is_none();
+        let surely_counts = |it: &Node| {
+            it.machine.process().is_some()
+                && it.started.get().max(node.started.get()) <= self.was_whole
         };
-        let status: serde_json::Value = serde_json::from_slice(&body).expect("the status is JSON");
-        let listed = status["members"].as_array().expect("the status has members").iter();
-        let members: Vec<_> = listed.filter(|member| member["state"] != "left").collect();
-        let unreachable = members.iter().filter(|member| member["evidence"] == "silence");
-        2 * unreachable.count() > members.len()
+        electorate.retain(|it| is_present(it) || surely_counts(it));
+        let present = electorate.iter().filter(|it| is_present(it)).count();
+        let lowest = electorate.iter().min_by_key(|it| it.name());
+        2 * present < electorate.len()
+            || 2 * present == electorate.len() && lowest.is_some_and(|it| !is_present(it))
     }
 
     /// Checks what a node says after its faults have lasted.
     async fn check_still_node(&self, node: &'static Node, master: Option<&Node>) {
-        let Ok(voters) = voters(self.cluster, node).await else { return };
         if let Some(master) = master
-            && self.is_in_minority(node).await
+            && self.is_in_minority(node)
         {
             let text = format!("{} has no majority, and names {}", node.name(), master.name());
             fail(Promise::Sentinel, text);
         }
+        let Ok(voters) = voters(self.cluster, node).await else { return };
         if let Some(master) = master.filter(|it| !it.runs()) {
             let text = format!("{} names {}, which does not run", node.name(), master.name());
             fail(Promise::Sentinel, text);
