@@ -94,10 +94,15 @@ async fn subscribe(cluster: &'static Cluster) -> Outcome<()> {
     let mut publisher = subscriber.to_any_node().await?;
     subscriber.ask(&format!("SUBSCRIBE {channel}")).await?;
     // The confirmation does not wait for other sites, so a publisher there waits by itself.
+    let deadline = now() + ARRIVES_WITHIN;
     while publisher.node.site() != subscriber.node.site()
         && cluster.whole_since() == since
         && number(&publisher.ask(&format!("PUBSUB NUMSUB {channel}")).await?.elements()[1]) == 0
     {
+        if now() > deadline && cluster.whole_since() == since {
+            let [near, far] = [subscriber.node.name(), publisher.node.name()];
+            fail(Promise::Messages, format!("{far} does not learn that {near} has {channel}"));
+        }
         sleep(Duration::from_millis(20)).await;
     }
     if cluster.whole_since() != since {
