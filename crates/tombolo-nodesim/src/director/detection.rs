@@ -29,6 +29,13 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(15);
 /// Interval at which a node is asked for the states of the members.
 const POLL: Duration = Duration::from_millis(200);
 
+/// A state of a member that a node reports wrongly.
+struct WrongState {
+    text: String,
+    /// False if the node reaches no other node, so that no news of a restart can be on its way.
+    may_settle: bool,
+}
+
 impl Director {
     /// Injects one fault into a healthy cluster, and then repairs it. Returns false if the cluster
     /// has no place for the scene now.
@@ -58,7 +65,9 @@ impl Director {
         let struck = now();
         match outage {
             Some((state, limit)) => {
-                self.expect_state(others, victim, state, struck + limit).await?
+                self.expect_state(others, victim, state, struck + limit).await?;
+                // A victim that is cut off has the same time to notice that it is alone.
+                sleep((struck + limit).saturating_sub(now())).await;
             }
             None => sleep(2 * SILENT_WITHIN).await,
         }
@@ -133,11 +142,13 @@ impl Director {
 
     /// Checks that each running node reports as up exactly those members that it can reach.
     pub(super) async fn check_reported_members(&self) {
-        for node in self.cluster.members() {
-            // The supervisor may have restarted a node a moment ago.
-            let deadline = now() + SETTLED_WITHIN;
-            while let Some(text) = self.find_wrong_state(node).await {
-                if now() > deadline {
+        let members = self.cluster.members();
+        // The supervisor may have restarted a node a moment ago.
+        let latest_start = members.iter().map(|node| node.started.get()).max();
+        let deadline = latest_start.unwrap_or_default() + SETTLED_WITHIN;
+        for node in members {
+            while let Some(WrongState { text, may_settle }) = self.find_wrong_state(node).await {
+                if !may_settle || now() > deadline {
                     fail(Promise::Detection, text);
                 }
                 sleep(seconds(1)).await;
@@ -146,7 +157,7 @@ impl Director {
     }
 
     /// Describes a member whose state `node` reports wrongly, if there is one.
-    async fn find_wrong_state(&self, node: &'static Node) -> Option<String> {
+    async fn find_wrong_state(&self, node: &'static Node) -> Option<WrongState> {
         node.runs().then_some(())?;
         let states = self.reported_states(node).await.ok()?;
         let possible = self.reachable_from(node, |_| true);
@@ -166,12 +177,10 @@ impl Director {
                 Some("up") => !possible.contains(&member.name()),
                 _ => certain.contains(&member.name()),
             };
-            is_wrong.then(|| {
-                format!(
-                    "{} reaches {possible:?}, and has {} as {state:?}",
-                    node.name(),
-                    member.name()
-                )
+            let [node, member] = [node.name(), member.name()];
+            is_wrong.then(|| WrongState {
+                text: format!("{node} reaches {possible:?}, and has {member} as {state:?}"),
+                may_settle: possible.len() > 1,
             })
         })
     }
