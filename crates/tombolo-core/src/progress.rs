@@ -20,6 +20,8 @@ pub struct Peers {
     doubted: BTreeSet<Incarnation>,
     /// Peers in other sites, if the table is zonal (rule 21).
     far: BTreeSet<Incarnation>,
+    /// True while a linked peer may have another leader, because their merge has not ended.
+    has_other_side: bool,
     /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
     /// once all peers have reported it.
     gap: VersionVector,
@@ -128,6 +130,16 @@ impl Peers {
     /// Sets the peers that no writer waits for.
     pub fn set_doubted(&mut self, peers: BTreeSet<Incarnation>) {
         self.doubted = peers;
+    }
+
+    /// Notes whether a linked peer may have another leader.
+    pub(crate) fn set_has_other_side(&mut self, has_other_side: bool) {
+        self.has_other_side = has_other_side;
+    }
+
+    /// Returns true while a linked peer may have another leader.
+    pub(crate) fn has_other_side(&self) -> bool {
+        self.has_other_side
     }
 
     /// Sets the peers in other sites of a zonal table.

@@ -38,6 +38,8 @@ struct Led {
     merges: PeerMerges,
     /// The duty that the table was given last.
     duty: Duty,
+    /// True if the table was last told that a merging peer may have another leader.
+    has_other_side: bool,
     requests: Requests,
     /// True while work of this node on the table is overdue.
     is_overdue: bool,
@@ -72,6 +74,7 @@ impl Leaders {
             leadership,
             merges: PeerMerges::default(),
             duty: Duty::default(),
+            has_other_side: false,
             requests: Requests::new(table),
             is_overdue: false,
         };
@@ -484,6 +487,11 @@ impl Led {
                 let node = MergingNode { now, table, is_open, side: &side, replicated, leadership };
                 merges.advance(&node, &mut outbox);
             });
+        }
+        // A peer that has not said yet whether its copy is open may have a leader too.
+        let has_other_side = self.merges.merging().any(|it| !self.merges.is_deferred_to_by(it));
+        if core::mem::replace(&mut self.has_other_side, has_other_side) != has_other_side {
+            cx.catalog.with(self.table, |table| table.set_has_other_side(has_other_side));
         }
         for (to, message) in outbox {
             self.send(to, message, &mut cx.effects);

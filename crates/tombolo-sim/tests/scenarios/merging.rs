@@ -120,3 +120,19 @@ fn two_nodes_that_have_missed_writes_do_not_end_each_others_wait() {
     script += "heal 0 1\nwait 100\nfails leads 0\nfails leads 1\nleads 2\nwhole";
     scenario(5, &script);
 }
+
+/// The oracle for unique ids checks the two entries, which are added in the same millisecond.
+#[test]
+fn two_sides_generate_different_stream_ids_while_they_merge() {
+    crate::streams::on_two_nodes(&format!(
+        "{}
+        send 0 XADD k0 2-1 v a
+        send 1 XADD k0 3-1 v b
+        heal 0 1
+        link 0 1
+        come 0 1 begun
+        send 0 XADD k0 * v c
+        send 1 XADD k0 * v d",
+        crate::streams::SPLIT
+    ));
+}
