@@ -21,7 +21,7 @@ pub struct Peers {
     /// Peers in other sites, if the table is zonal (rule 21).
     far: BTreeSet<Incarnation>,
     /// True while a linked peer may have another leader, because their merge has not ended.
-    has_other_side: bool,
+    has_merging_peers: bool,
     /// This node's `seen` when its ops last began to go to a peer, or went on after a loss. Empty
     /// once all peers have reported it.
     gap: VersionVector,
@@ -133,13 +133,13 @@ impl Peers {
     }
 
     /// Notes whether a linked peer may have another leader.
-    pub(crate) fn set_has_other_side(&mut self, has_other_side: bool) {
-        self.has_other_side = has_other_side;
+    pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
+        self.has_merging_peers = has_merging_peers;
     }
 
     /// Returns true while a linked peer may have another leader.
-    pub(crate) fn has_other_side(&self) -> bool {
-        self.has_other_side
+    pub(crate) fn has_merging_peers(&self) -> bool {
+        self.has_merging_peers
     }
 
     /// Sets the peers in other sites of a zonal table.

@@ -38,8 +38,8 @@ struct Led {
     merges: PeerMerges,
     /// The duty that the table was given last.
     duty: Duty,
-    /// True if the table was last told that a merging peer may have another leader.
-    has_other_side: bool,
+    /// True if the table was last told that it has merging peers.
+    has_merging_peers: bool,
     requests: Requests,
     /// True while work of this node on the table is overdue.
     is_overdue: bool,
@@ -74,7 +74,7 @@ impl Leaders {
             leadership,
             merges: PeerMerges::default(),
             duty: Duty::default(),
-            has_other_side: false,
+            has_merging_peers: false,
             requests: Requests::new(table),
             is_overdue: false,
         };
@@ -488,10 +488,9 @@ impl Led {
                 merges.advance(&node, &mut outbox);
             });
         }
-        // A peer that has not said yet whether its copy is open may have a leader too.
-        let has_other_side = self.merges.merging().any(|it| !self.merges.is_deferred_to_by(it));
-        if core::mem::replace(&mut self.has_other_side, has_other_side) != has_other_side {
-            cx.catalog.with(self.table, |table| table.set_has_other_side(has_other_side));
+        let has_merging_peers = self.merges.merging().next().is_some();
+        if core::mem::replace(&mut self.has_merging_peers, has_merging_peers) != has_merging_peers {
+            cx.catalog.with(self.table, |table| table.set_has_merging_peers(has_merging_peers));
         }
         for (to, message) in outbox {
             self.send(to, message, &mut cx.effects);

@@ -222,7 +222,8 @@ impl<S: Store> Replica<S> {
         self.basis.set_leads(leads);
     }
 
-    /// Notes that a leader has applied an op of another site, and has not passed it on (rule 21).
+    /// Notes that a leader has applied an op that its peers may lack: one of another site that it
+    /// has not passed on (rule 21), or one that has arrived during a merge (rule 12).
     pub fn note_unrelayed(&mut self) {
         self.basis.on_claim();
     }

@@ -105,6 +105,11 @@ impl<S: Store> Table<S> {
             return Arrival::Gap;
         };
         if is_new {
+            // The op may be that of another side's leader, or come from another site and not be
+            // passed on to a merging peer. So this node's next op has to name it (rule 16).
+            if self.peers.has_merging_peers() {
+                self.content.replica_mut().note_unrelayed();
+            }
             self.content.merge_op(op);
         }
         let reach = self.peers.join_arrivals(from, dot.origin, self.content.replica_mut());

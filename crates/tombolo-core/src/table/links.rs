@@ -194,12 +194,12 @@ impl<S: Store> Table<S> {
     /// Returns true if a member of the cluster may be on another side of a network partition: it
     /// has no link to this node, or their merge has not ended.
     pub fn lacks_members(&self) -> bool {
-        self.peers.has_other_side() || self.absent().next().is_some()
+        self.peers.has_merging_peers() || self.absent().next().is_some()
     }
 
     /// Notes whether a linked peer may have another leader, because their merge has not ended.
-    pub(crate) fn set_has_other_side(&mut self, has_other_side: bool) {
-        self.peers.set_has_other_side(has_other_side);
+    pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
+        self.peers.set_has_merging_peers(has_merging_peers);
     }
 
     /// Returns true if a member without a link has reported the write `dot`, or if the write comes
