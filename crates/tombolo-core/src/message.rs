@@ -8,7 +8,7 @@
 //! [`Message::Clock`].
 //!
 //! Requests and replies ([`AtomicMessage`]) keep their place among the ops, so that a request comes
-//! after the writes that its asker made before, and a reply after the op. The chunks and the end of
+//! after the earlier writes of its sender, and a reply after the op. The chunks and the end of
 //! a sync follow the earlier ops of their table, and later ops and messages may overtake them. All
 //! other messages keep their order, and overtake ops that wait. Tables have no order among them.
 //!
