@@ -25,6 +25,8 @@ pub(super) enum Step {
     Probe { sent: u64, attempt: u64 },
     /// The items below `received` have arrived. The next one was lost in the attempt `failed`.
     Ack { received: u64, failed: Option<u64> },
+    /// An [early copy](super::early) of a control item. It follows the control items below `after`.
+    Early { number: u64, after: u64 },
 }
 
 /// The meaning of an item's bytes.
@@ -65,13 +67,14 @@ mod tests {
     fn envelopes_are_encoded_as_the_protocol_describes_them() {
         let routed = |step| Head { path: vec![7, 8].into(), step };
         let item = |kind| routed(Step::Item { number: 9, kind });
-        let heads: [(_, &[u8]); 6] = [
+        let heads: [(_, &[u8]); 7] = [
             (item(Kind::Message), &[2, 7, 8, 0, 9, 0]),
             (item(Kind::Control), &[2, 7, 8, 0, 9, 1]),
             (item(Kind::Gap { pattern: true }), &[2, 7, 8, 0, 9, 2, 1]),
             (item(Kind::Restart), &[2, 7, 8, 0, 9, 3]),
             (routed(Step::Probe { sent: 9, attempt: 5 }), &[2, 7, 8, 1, 9, 5]),
             (routed(Step::Ack { received: 9, failed: Some(5) }), &[2, 7, 8, 2, 9, 1, 5]),
+            (routed(Step::Early { number: 9, after: 5 }), &[2, 7, 8, 3, 9, 5]),
         ];
         for (head, bytes) in heads {
             assert_eq!(postcard::to_stdvec(&head).unwrap(), bytes);

@@ -10,6 +10,7 @@
 //! nodes with subscribers, and the publisher learns how many there are.
 
 mod contact;
+mod early;
 mod envelope;
 mod inbox;
 mod index;
@@ -27,6 +28,7 @@ pub use subscriber::Subscriber;
 use crate::memory::Memory;
 use crate::mesh::Mesh;
 use bytes::Bytes;
+use early::EarlyQueue;
 use envelope::Kind;
 use inbox::Inbox;
 use index::{Index, WEIGHT_LIMIT, check_name, read, weight, write};
@@ -64,8 +66,8 @@ type Inboxes = BTreeMap<u64, Arc<Inbox>>;
 
 /// The subscriptions of this node and of its peers.
 ///
-/// Lock order: the stream from a peer, `local`, `routes`, `forgotten`, `peers`, the outbox of a
-/// peer, then the queue of a link or an inbox.
+/// Lock order: the stream from a peer, the order of its control items, `local`, `routes`,
+/// `forgotten`, `peers`, the outbox of a peer, then the queue of a link or an inbox.
 pub(crate) struct Topics {
     /// The incarnation of this process.
     me: u64,
@@ -79,6 +81,7 @@ pub(crate) struct Topics {
     /// The processes that were peers. As in a version vector, each keeps some bytes for ever.
     forgotten: Mutex<BTreeMap<u64, Position>>,
     peers: RwLock<Vec<Arc<Peer>>>,
+    early_copies: EarlyQueue,
     /// Wakes [`Topics::run`].
     roused: Arc<Notify>,
     /// Time after which a peer that has not answered a probe counts as unresponsive.
@@ -109,6 +112,7 @@ impl Topics {
             routes: Mutex::default(),
             forgotten: Mutex::default(),
             peers: RwLock::default(),
+            early_copies: EarlyQueue::default(),
             roused: Arc::default(),
             probe_timeout,
             waiters: Arc::default(),

@@ -1,6 +1,7 @@
 //! The topics of this node among those of the others: links, arriving frames, and upkeep.
 
 use super::contact::PeerScope;
+use super::early::{self, EarlyCopy};
 use super::envelope::{Head, Kind, PREFIX, Step};
 use super::index::{Index, read};
 use super::outbox::Route;
@@ -92,7 +93,8 @@ impl Topics {
         self.peers.write().push(Arc::new(peer));
     }
 
-    /// Takes in a frame of a link's topics lane. `None` if it is malformed, or of another lane.
+    /// Takes in an envelope that has arrived on `link`. `None` if the frame is malformed, or no
+    /// envelope.
     pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
         let Frame::Published { topic, message } = frame else { return None };
         let head: Head<'_> = postcard::from_bytes(topic.strip_prefix(PREFIX)?).ok()?;
@@ -103,14 +105,22 @@ impl Topics {
             return self.on_step(head.path[0], head.step, message);
         };
         // The sender repeats what a relay drops.
-        if let Some(onward) = self.mesh.link(Incarnation(*next)) {
+        let Some(onward) = self.mesh.link(Incarnation(*next)) else { return Some(()) };
+        if !matches!(head.step, Step::Early { .. }) {
             onward.publish(head.packet(message));
             self.mesh.schedule_flush();
+        } else if early::free_bytes(&onward) > 0 {
+            early::send(&onward, &head, message);
+            onward.flush_control();
         }
         Some(())
     }
 
     fn on_step(&self, from: u64, step: Step, bytes: &[u8]) -> Option<()> {
+        if let Step::Early { number, after } = step {
+            self.early_copies.offer(EarlyCopy { from, after, number, bytes: bytes.to_vec() });
+            return Some(());
+        }
         let mut taken = Some(());
         // A step may arrive before the gossip about its sender. The sender then repeats the step.
         if let Some(peer) = self.peer(from) {
@@ -160,7 +170,7 @@ impl Topics {
         self.peers_that(Peer::is_in_reach)
             .iter()
             .filter(|peer| !peer.is_awaited(scope))
-            .for_each(|peer| peer.flush());
+            .for_each(|peer| peer.hurry());
         let mut asked = BTreeSet::new();
         loop {
             // Further processes may have come into reach during the previous round.
@@ -203,12 +213,30 @@ impl Topics {
         self.peers.read().iter().map(|peer| peer.outbox.lock().message_bytes()).max().unwrap_or(0)
     }
 
-    /// Forgets lost peers, and asks for acknowledgements, while the node runs.
+    /// Does the background work of the streams while the node runs.
     pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(self.maintain_streams(), self.apply_early_copies());
+    }
+
+    async fn apply_early_copies(&self) {
+        loop {
+            for EarlyCopy { from, after, number, bytes } in self.early_copies.take().await {
+                let Some(peer) = self.peer(from) else { continue };
+                // Only a peer that breaks the protocol sends a malformed item, which has no effect.
+                let apply = || _ = self.on_item(&peer, Kind::Control, &bytes);
+                peer.control_order.apply(after, number, apply);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Forgets lost peers, and asks for acknowledgements.
+    async fn maintain_streams(&self) {
         loop {
             self.forget(Instant::now());
             let peers = self.peers.read().clone();
             let probed = peers.into_iter().filter(|peer| peer.outbox.lock().probe()).count();
+            self.mesh.flush_control();
             self.mesh.schedule_flush();
             timer::sleep(ROUND).await;
             if probed == 0 {

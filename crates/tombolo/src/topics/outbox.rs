@@ -1,5 +1,6 @@
 //! The sending end of the stream to one process: go-back-N, over a route that may change.
 
+use super::early;
 use super::envelope::{Head, Kind, Step};
 use crate::mesh::link::Link;
 use bytes::Bytes;
@@ -34,6 +35,21 @@ impl PartialEq for Route {
     }
 }
 
+/// The progress of the [early copies](early). All fields are numbers of items.
+#[derive(Default)]
+struct EarlyProgress {
+    /// The control items below this number have been copied in the present attempt.
+    next: u64,
+    /// The number that follows the item which was copied last, or 0.
+    after: u64,
+    /// The control items below this number are to be copied now.
+    due: u64,
+    /// Somebody waits for the control items below this number.
+    ///
+    /// Invariant: `due <= awaited <= Outbox::next()`.
+    awaited: u64,
+}
+
 /// The items that a process has not acknowledged. The caller flushes what it queues on a link.
 #[derive(Default)]
 pub(super) struct Outbox {
@@ -53,6 +69,7 @@ pub(super) struct Outbox {
     /// The subscriptions with a gap that was not sent yet. That gap stands for later losses too.
     gaps: BTreeSet<Subscription>,
     route: Option<Route>,
+    early: EarlyProgress,
 }
 
 impl Outbox {
@@ -125,7 +142,40 @@ impl Outbox {
         self.attempt += 1;
         self.sent = 0;
         self.in_flight = 0;
+        self.early.next = 0;
+        self.early.after = 0;
         self.send_items();
+    }
+
+    /// Lets the control items so far overtake any backlog. If no message waits in this stream, they
+    /// are copied only if they stay unacknowledged between two calls of [`Outbox::probe`].
+    pub(super) fn hurry(&mut self) {
+        self.early.awaited = self.next();
+        if self.message_bytes > 0 {
+            self.early.due = self.early.awaited;
+            self.send_early_copies();
+        }
+    }
+
+    /// Sends as many of the due copies as the control connection takes.
+    fn send_early_copies(&mut self) {
+        let Some(Route { link, path, .. }) = &self.route else { return };
+        // A restart makes the receiver forget all subscriptions, so nothing may overtake it.
+        if self.items.front().is_some_and(|(kind, _)| *kind == Kind::Restart) {
+            return;
+        }
+        let mut free_bytes = early::free_bytes(link);
+        self.early.next = self.early.next.max(self.first);
+        while free_bytes > 0 && self.early.next < self.early.due {
+            let number = self.early.next;
+            self.early.next += 1;
+            if let (Kind::Control, bytes) = &self.items[(number - self.first) as usize] {
+                let after = std::mem::replace(&mut self.early.after, number + 1);
+                let head = Head { path: path[..].into(), step: Step::Early { number, after } };
+                early::send(link, &head, bytes);
+                free_bytes = free_bytes.saturating_sub(size(bytes));
+            }
+        }
     }
 
     fn send_items(&mut self) {
@@ -149,8 +199,11 @@ impl Outbox {
         }
     }
 
-    /// Asks for an acknowledgement. Returns false if none is missing.
-    pub(super) fn probe(&self) -> bool {
+    /// Asks for an acknowledgement, and sends the early copies that are due. Returns false if no
+    /// acknowledgement is missing.
+    pub(super) fn probe(&mut self) -> bool {
+        self.send_early_copies();
+        self.early.due = self.early.awaited;
         if self.sent > 0 {
             let sent = self.first + self.sent as u64;
             self.send(Step::Probe { sent, attempt: self.attempt }, &[]);

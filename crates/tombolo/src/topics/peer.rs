@@ -1,6 +1,7 @@
 //! Another process: its subscriptions, and the streams to it and from it.
 
 use super::contact::{Contact, PeerScope};
+use super::early::ControlOrder;
 use super::envelope::{Kind, Step};
 use super::index::{Index, WEIGHT_LIMIT, read, write};
 use super::outbox::{Outbox, Route, Subscription, WINDOW, size};
@@ -45,6 +46,7 @@ pub(super) struct Peer {
     /// Locked while an item is delivered, because two links may bring items at once. `None` once
     /// the process is forgotten.
     incoming: Mutex<Option<Incoming>>,
+    pub(super) control_order: ControlOrder,
     /// Number of the peer's subscribers for each topic and pattern.
     index: RwLock<Index<usize>>,
     /// The memory of `index`.
@@ -65,6 +67,7 @@ impl Peer {
         Peer {
             process,
             incoming: Mutex::new(Some(Incoming { received: at.received, unacknowledged: 0 })),
+            control_order: ControlOrder::beginning_at(at.received),
             index: RwLock::default(),
             account: Account::of_peers(memory),
             outbox: Mutex::new(Outbox::beginning_at(at.sent)),
@@ -189,13 +192,19 @@ impl Peer {
                 self.outbox.lock().on_ack(received, failed);
                 return self.flush();
             }
+            Step::Early { .. } => unreachable!("early copies have a queue of their own"),
             Step::Probe { sent, attempt } => (incoming.received < sent).then_some(attempt),
             Step::Item { number, kind } => {
                 let skips = kind == Kind::Restart && number > incoming.received;
                 if number != incoming.received && !skips {
                     return;
                 }
-                deliver(kind);
+                match kind {
+                    Kind::Message | Kind::Gap { .. } => deliver(kind),
+                    Kind::Control | Kind::Restart => {
+                        self.control_order.apply(0, number, || deliver(kind));
+                    }
+                }
                 incoming.received = number.saturating_add(1);
                 incoming.unacknowledged += size(bytes);
                 if incoming.unacknowledged < WINDOW / 16 {
@@ -209,9 +218,19 @@ impl Peer {
         self.flush();
     }
 
-    pub(super) fn flush(&self) {
+    fn flush(&self) {
         let link = self.outbox.lock().route().map(|route| Arc::clone(&route.link));
-        link.iter().for_each(|link| link.flush_topics());
+        let Some(link) = link else { return };
+        if link.control.waiting() > 0 {
+            link.flush_control();
+        }
+        link.flush_topics();
+    }
+
+    /// Sends the subscriptions and pings so far at once, [ahead](super::early) of any backlog.
+    pub(super) fn hurry(&self) {
+        self.outbox.lock().hurry();
+        self.flush();
     }
 
     /// Returns true if the peer's patterns can be matched against `topic` within the limit of work.
@@ -263,13 +282,13 @@ impl Peer {
         outbox.push(Kind::Control, frame(|out| tombolo_wire::encode_ping(out, number)));
         drop(outbox);
         self.contact.send_modify(|contact| contact.on_ping_sent(number));
-        self.flush();
+        self.hurry();
         number
     }
 
     pub(super) fn on_ping(&self, number: u64) {
         self.push(Kind::Control, frame(|out| tombolo_wire::encode_pong(out, number)));
-        self.flush();
+        self.hurry();
     }
 
     pub(super) fn on_pong(&self, number: u64) {

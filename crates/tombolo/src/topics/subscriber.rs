@@ -116,8 +116,9 @@ impl Subscriber {
     ///
     /// Like a write, the call stops waiting for an unresponsive node within a second. It never
     /// waits for another site. Those nodes learn of the topics later, but before they get any
-    /// message that this node publishes afterwards. If a node of this site answers probes but does
-    /// not confirm the topics for 15 s, the subscriber is cut off.
+    /// message that this node publishes afterwards. A backlog of messages does not delay the call.
+    /// If a node of this site answers probes but does not confirm the topics for 15 s, the
+    /// subscriber is cut off.
     ///
     /// The future does not borrow the subscriber, so the program can read messages meanwhile.
     ///

@@ -91,7 +91,7 @@ async fn read_data(
             Err(error) => return error,
         }
         let now = link.activity.received();
-        link.activity.note_data_received(now);
+        link.note_data_received(now);
         if now.since(*arriving.get_or_insert(now))
             >= millis(engine.links.timeouts().heartbeat_interval())
         {
@@ -146,9 +146,10 @@ fn take_in(engine: &Arc<Engine>, link: &Arc<Link>, frames: &[&[u8]]) -> Result<(
                 Frame::Ping { sent } => {
                     // A peer that has paused serves clients once it has the answer. So writers
                     // must wait for it again by then.
-                    engine.before_answering_ping(link);
-                    link.data.push_pong(sent);
-                    answers = true;
+                    if engine.may_answer_ping(link) {
+                        link.data.push_pong(sent);
+                        answers = true;
+                    }
                     continue;
                 }
                 Frame::Pong { sent } => {
@@ -287,7 +288,7 @@ fn on_frame(
             engine.serve(table, link.incarnation, request);
         }
         Frame::Taken { bytes } => {
-            if link.in_flight.taken(bytes) {
+            if link.on_taken(bytes) {
                 engine.mesh().note_room();
             }
         }
@@ -324,10 +325,15 @@ pub(super) async fn run_control(
     link: &Arc<Link>,
     end: ReadingEnd,
 ) -> LaneError {
-    run_frames(engine, link, end, |frame| {
-        on_frame(engine, link, decode(link, frame, &mut Vec::new())?, frame.len())
-    })
-    .await
+    let take_in = |frame: &[u8]| match decode(link, frame, &mut Vec::new())? {
+        // The envelope has an early copy of an item. The item itself comes on the topics lane.
+        envelope @ Frame::Published { .. } => {
+            engine.links.topics().on_frame(link, &envelope);
+            Ok(())
+        }
+        other => on_frame(engine, link, other, frame.len()),
+    };
+    run_frames(engine, link, end, take_in).await
 }
 
 /// Reads the topics lane until it ends. Returns the reason.
