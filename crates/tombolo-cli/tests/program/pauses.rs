@@ -1,6 +1,6 @@
 //! A process that is suspended harms nobody (rule 13).
 
-use std::io::{BufReader, Read, Write};
+use std::io::{BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use rustix::process::Signal;
@@ -54,6 +54,69 @@ impl Caller {
     fn reply(&mut self) -> Reply {
         Reply::read(&mut self.0).unwrap()
     }
+}
+
+/// Subscribes to the `expired` events of database 0.
+fn listen_for_expiries(node: &Node) -> Caller {
+    assert_eq!(node.call(&["CONFIG", "SET", "notify-keyspace-events", "Ex"]), ok());
+    let mut listener = Caller::new(node).send(&["SUBSCRIBE __keyevent@0__:expired"]);
+    listener.reply();
+    listener
+}
+
+/// Returns the key of the next event, or `None` if the node has closed the connection.
+fn next_expired(listener: &mut Caller) -> Option<Reply> {
+    match Reply::read(&mut listener.0) {
+        Ok(Reply::Array(mut message)) => message.pop(),
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Gives `count` keys a TTL of 8 s on `nodes[0]`, and suspends `nodes[1]`. After `meanwhile`, each
+/// key gets a value of `size` bytes without a TTL. `nodes[1]` wakes after the old deadlines, and
+/// must announce none of them. It may disconnect its subscriber if it has skipped writes.
+fn renew_during_pause(nodes: &[Node], count: usize, size: usize, meanwhile: impl FnOnce()) {
+    let mut listener = listen_for_expiries(&nodes[1]);
+    let script = "for key = 1, ARGV[1] do redis.call('SET', key, unpack(ARGV, 2)) end";
+    let set_all = format!("{count}");
+    let reply = nodes[0].call(&["EVAL", script, "0", &set_all, "old", "EX", "8"]);
+    assert_eq!(reply.error(), None);
+    assert_eq!(nodes[0].call(&["SET", "dead", "old", "EX", "8"]), ok());
+    wait_until("the keys have arrived", || nodes[1].call(&["GET", "dead"]) == bulk("old"));
+    nodes[1].process.signal(Signal::STOP);
+    meanwhile();
+    let reply = nodes[0].call(&["EVAL", script, "0", &set_all, &"x".repeat(size)]);
+    assert_eq!(reply.error(), None);
+    wait_until("the deadlines have passed", || {
+        nodes[0].call(&["GET", "dead"]) == Reply::Bulk(None)
+    });
+    nodes[1].process.signal(Signal::CONT);
+    let first = next_expired(&mut listener);
+    assert!(first.is_none() || first == Some(bulk("dead")), "{first:?} is not expired");
+    // The deferral ends.
+    wait_until("the sync has ended", || {
+        let mut listener = listen_for_expiries(&nodes[1]);
+        assert_eq!(nodes[1].call(&["SET", "last", "x", "PX", "100"]), ok());
+        let mut keys = std::iter::from_fn(|| next_expired(&mut listener));
+        let key = keys.find(|key| *key != bulk("dead"));
+        assert!(key.is_none() || key == Some(bulk("last")), "{key:?} is not expired");
+        key.is_some()
+    });
+}
+
+/// Starts the nodes `n1` and `n2` with common flags, and each in its zone.
+fn pair(zones: [&str; 2], flags: &[&str]) -> [Node; 2] {
+    let one = Node::start("n1", &[&["--zone", zones[0]], flags].concat());
+    one.wait_until_ready();
+    let two = Node::start("n2", &[&["--zone", zones[1], "--join", &one.cluster()], flags].concat());
+    let nodes = [one, two];
+    wait_until_whole(&nodes);
+    nodes
+}
+
+fn wait_until_unlinked(node: &Node) {
+    wait_until("the link has ended", || node.status().is_some_and(|view| view.links.is_empty()));
 }
 
 /// Writes on the two other nodes while `nodes[2]` is suspended, and reads there as it wakes.
@@ -227,4 +290,23 @@ fn a_leader_lacks_a_majority_as_soon_as_it_writes_without_one() {
     }
     nodes[1].process.signal(Signal::CONT);
     wait_until("the leader is the master again", || passes() == [200; 2]);
+}
+
+#[test]
+fn a_short_pause_expires_no_renewed_key_with_a_long_ping_interval() {
+    let flags = [&LINKS_LAST[..], &["--ping-interval", "1m", "--ack", "local"]].concat();
+    renew_during_pause(&pair(["a", "b"], &flags), 10, 1, || {});
+}
+
+#[test]
+fn a_pause_expires_no_key_whose_renewal_comes_in_a_sync_from_another_site() {
+    let nodes = pair(["us/a", "eu/a"], &["--consistency", "zonal", "--sync-rate", "200KB"]);
+    renew_during_pause(&nodes, 500, 2_000, || wait_until_unlinked(&nodes[0]));
+}
+
+#[test]
+fn a_pause_expires_no_key_whose_renewal_comes_after_the_node_serves_again() {
+    // The sync takes 20 s, and clients wait for only 15 s.
+    let nodes = pair(["a", "b"], &["--sync-rate", "100KB"]);
+    renew_during_pause(&nodes, 1_000, 2_000, || wait_until_unlinked(&nodes[0]));
 }

@@ -10,6 +10,7 @@
 //! Invariant: A makes its writers wait for B again *before* it answers such a ping, and the answer
 //! follows A's ops. So after the answer, B lacks only ops that a sync has to bring.
 
+use super::renewals::{MissedWrites, has_answered, has_answered_since, is_awaited};
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
 use crate::mesh::link::Link;
@@ -18,10 +19,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tombolo_core::{Event, Incarnation, LinkSample, Millis, PeerState, TICK, TableId};
+use tombolo_core::{Event, Incarnation, LinkSample, Millis, TICK, TableId};
 
 /// Interval at which a node that catches up pings its peers, and checks their answers.
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Makes a node probe its peers while the writes of other nodes arrive.
+///
+/// Suppose that the leader A and the follower B are cut off from C, D and E. A's writers wait, so A
+/// probes its peers, and loses its majority after 0.8 s. No writer waits on B. Without probes, B
+/// would keep its majority until its next heartbeat, and pass its clients' locks to A meanwhile.
+#[derive(Default)]
+struct IncomingWrites {
+    /// The sum of the ops that had arrived on all links at the previous tick.
+    ops: u64,
+    /// The number of further ticks in which the peers are probed.
+    ticks_left: u8,
+}
+
+impl IncomingWrites {
+    /// Returns true if the peers are to be probed in this tick, given the `ops` of all `links`.
+    fn tick(&mut self, links: usize, ops: u64) -> bool {
+        let has_new_ops = std::mem::replace(&mut self.ops, ops) != ops;
+        // Of three nodes, the writer and this node are a majority.
+        if has_new_ops && links > 2 {
+            // A peer that was heard within the last tick gets its probe only in the next tick.
+            self.ticks_left = 2;
+        }
+        let is_due = self.ticks_left > 0;
+        self.ticks_left = self.ticks_left.saturating_sub(1);
+        is_due
+    }
+}
 
 /// The part of the ticker that measures and probes the links.
 pub(super) struct LinkMonitor {
@@ -31,16 +60,26 @@ pub(super) struct LinkMonitor {
     measured_at: Millis,
     /// The time at which the previous tick ended. The node has read its links since.
     read_until: Millis,
+    incoming: IncomingWrites,
+    /// True if a peer that still counts as responsive has a probe to answer.
+    awaits_answers: bool,
 }
 
 impl LinkMonitor {
     pub(super) fn new() -> LinkMonitor {
-        LinkMonitor { awaited: BTreeMap::new(), measured_at: steady(), read_until: steady() }
+        LinkMonitor {
+            awaited: BTreeMap::new(),
+            measured_at: steady(),
+            read_until: steady(),
+            incoming: IncomingWrites::default(),
+            awaits_answers: false,
+        }
     }
 
-    /// Returns true while writes are not acknowledged, so that the next tick must come soon.
-    pub(super) fn has_waiting_writers(&self) -> bool {
-        !self.awaited.is_empty()
+    /// Returns true if the next tick must come soon: writes are not acknowledged, or probes are due
+    /// or may become overdue.
+    pub(super) fn needs_tick(&self) -> bool {
+        !self.awaited.is_empty() || self.incoming.ticks_left > 0 || self.awaits_answers
     }
 
     /// Measures all links for the failure detector. Call this at the start of each tick.
@@ -78,25 +117,57 @@ impl LinkMonitor {
         });
         self.read_until = steady();
         let is_urgent =
-            self.has_waiting_writers() || awaits_peers || engine.links.topics().has_waiters();
-        for link in engine.mesh().links().iter() {
+            !self.awaited.is_empty() || awaits_peers || engine.links.topics().has_waiters();
+        let links = engine.mesh().links();
+        let ops = links.iter().map(|link| link.counters.ops_in.load(Relaxed)).sum();
+        let probes_all = self.incoming.tick(links.len(), ops) || is_urgent;
+        self.awaits_answers = false;
+        for link in links.iter() {
             // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
-            if is_urgent || link.activity.heartbeat_age(self.read_until) >= millis(TICK) {
+            if probes_all || link.activity.heartbeat_age(self.read_until) >= millis(TICK) {
                 link.probe();
+            }
+            self.awaits_answers |=
+                link.activity.has_unanswered_probe() && !*link.may_be_unresponsive.lock();
+            if link.probe_data(is_urgent, engine.links.timeouts().data_probe_interval()) {
+                engine.mesh().flush_data(link);
             }
         }
     }
 }
 
 impl Engine {
-    /// Makes writers wait again for a peer whose ping has just arrived on the data lane. Call this
-    /// before answering the ping.
-    pub(super) fn before_answering_ping(self: &Arc<Self>, link: &Arc<Link>) {
-        let may_be_unresponsive = *link.may_be_unresponsive.lock();
-        if may_be_unresponsive {
-            let sample = (Arc::clone(link), LinkSample::default());
-            self.submit_samples(vec![sample], link.activity.received());
+    /// Probes the linked peers from which nothing has arrived since `since`. Returns true if there
+    /// are any.
+    pub(crate) fn probe_peers_unseen_since(&self, since: Millis) -> bool {
+        let links = self.mesh().links();
+        let unseen: Vec<_> = links.iter().filter(|it| it.activity.received() < since).collect();
+        for link in &unseen {
+            link.probe();
         }
+        !unseen.is_empty()
+    }
+
+    /// Makes writers wait again for a peer whose ping has just arrived on the data lane. Returns
+    /// false if writers still skip the peer, because the data lane is stalled towards the peer. The
+    /// ping must then get no answer, and the peer repeats it.
+    pub(super) fn may_answer_ping(self: &Arc<Self>, link: &Arc<Link>) -> bool {
+        let may_be_unresponsive = *link.may_be_unresponsive.lock();
+        if !may_be_unresponsive {
+            return true;
+        }
+        let sample = (Arc::clone(link), LinkSample::default());
+        self.submit_samples(vec![sample], link.activity.received());
+        !self.driver.lock().liveness().is_unresponsive(link.incarnation)
+    }
+
+    /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
+    /// if the peer is in another site, because no writer ever waits for them.
+    fn skipped_bytes(&self, link: &Link) -> u64 {
+        let is_awaited = |table: RawTable| !table.peek(|machine| machine.is_far(link.incarnation));
+        let backlogs = link.data.backlogs_of_ops().into_iter();
+        let awaited = backlogs.filter(|(id, _)| self.table(*id).is_some_and(is_awaited));
+        awaited.map(|(_, bytes)| bytes as u64).sum()
     }
 
     /// Completes the `samples` with the state of the probes, and hands them to the node machine.
@@ -119,7 +190,12 @@ impl Engine {
             // it arrives later, its reader waits for the node's lock, and submits a new sample.
             was_unresponsive.push(std::mem::replace(&mut *link.may_be_unresponsive.lock(), true));
             link.activity.sample_probe(sample, read_until);
+            sample.data_stalled_for = link.data_stalled_for();
             sample.queue_overflows = link.data.tally().overflows;
+            sample.data_bytes_sent = link.data.written.load(Relaxed);
+            if node.liveness().is_unresponsive(link.incarnation) {
+                sample.skipped_bytes = self.skipped_bytes(link);
+            }
         }
         let event = samples.iter().map(|(link, sample)| (link.incarnation, *sample)).collect();
         self.handle_in(&mut node, Event::LinksSampled(event));
@@ -143,24 +219,37 @@ pub(super) async fn catch_up_after_pauses(engine: Arc<Engine>) {
     let pauses = engine.mesh().pauses();
     loop {
         let woken = pauses.woken().await;
+        let peers = peers_before_pause(&engine);
         let missing = catch_up(&engine, woken).await;
         // The peers wait for this node again, so no later subscription is confirmed without it.
         engine.links.topics().learn_subscriptions().await;
+        let missed = MissedWrites::find(&engine, &peers, woken);
         pauses.note_caught_up(woken, steady());
         if !pauses.is_behind(steady()) {
             let millis = steady().since(woken);
             tracing::info!(millis, missing, "this process has paused, and serves again");
         }
+        tokio::select! {
+            biased;
+            _ = pauses.woken() => {}
+            () = missed.wait(&engine) => {}
+        }
     }
+}
+
+fn peers_before_pause(engine: &Engine) -> BTreeSet<Incarnation> {
+    let mesh = engine.mesh();
+    // The links come first, because one that ends in between is then among the lost ones.
+    let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation).collect();
+    peers.extend(mesh.pauses().lost());
+    peers
 }
 
 /// Waits until the node is current with each peer that it was linked with, or has stopped waiting
 /// for the peer. Returns the number of peers that were left when the time was over.
 async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
     let mesh = engine.mesh();
-    // The links come first, because one that ends in between is then among the lost ones.
-    let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation).collect();
-    peers.extend(mesh.pauses().lost());
+    let mut peers = peers_before_pause(engine);
     loop {
         let links: Vec<Arc<Link>> = peers.iter().filter_map(|peer| mesh.link(*peer)).collect();
         for link in &links {
@@ -177,7 +266,11 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
         // The states of the peers may date from before the pause, so the probes are sampled first.
         let samples = links.into_iter().map(|link| (link, LinkSample::default()));
         engine.submit_samples(samples.collect(), asked);
-        peers.retain(|peer| is_awaited(engine, *peer, woken, asked));
+        peers.retain(|peer| {
+            let is_fresh = has_answered_since(engine, *peer, woken);
+            let is_current = is_fresh && engine.driver.lock().is_current_with(*peer);
+            is_awaited(engine, *peer, woken, asked, is_current)
+        });
         if peers.is_empty()
             || asked.since(woken) >= millis(engine.links.timeouts().longest_catch_up())
         {
@@ -186,22 +279,17 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
     }
 }
 
-fn has_answered(link: &Link, woken: Millis) -> bool {
-    link.counters.fresh.load(Relaxed) >= woken.0
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Returns true if `peer` may have writes that this node lacks, and is likely to send them.
-fn is_awaited(engine: &Engine, peer: Incarnation, woken: Millis, asked: Millis) -> bool {
-    let link = engine.mesh().link(peer);
-    let has_answered = link.as_ref().is_some_and(|link| has_answered(link, woken));
-    let node = engine.driver.lock();
-    match node.liveness().state(peer) {
-        PeerState::Connected => !(has_answered && node.is_current_with(peer)),
-        // A link that is about to be replaced belongs to a peer that answers again.
-        PeerState::Unresponsive if link.is_none_or(|link| link.closed.is_cancelled()) => true,
-        // The peer may be suspended itself, and must not hold up the clients of this node.
-        PeerState::Unresponsive => false,
-        _ if node.liveness().has_ended(peer) => false,
-        _ => asked.since(woken) < millis(engine.links.timeouts().silence_timeout),
+    #[test]
+    fn incoming_writes_cause_probes_for_two_ticks_among_more_than_three_nodes() {
+        let probes = |links| {
+            let mut incoming = IncomingWrites::default();
+            [0, 7, 7, 7, 8].map(|ops| incoming.tick(links, ops))
+        };
+        assert_eq!(probes(3), [false, true, true, false, true]);
+        assert_eq!(probes(2), [false; 5]);
     }
 }

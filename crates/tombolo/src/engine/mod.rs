@@ -11,6 +11,7 @@ mod logged;
 mod notice;
 pub(crate) mod parts;
 mod reader;
+mod renewals;
 mod requests;
 pub(crate) mod schedule;
 mod serving;

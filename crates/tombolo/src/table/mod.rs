@@ -454,7 +454,14 @@ impl RawTable {
         let pauses = self.mesh().pauses();
         !self.is_strict()
             && (pauses.is_behind(steady)
+                || self.state.time.lacks_missed_writes()
                 || self.state.time.is_expiry_check_late(steady, pauses.longest_unnoticed()))
+    }
+
+    /// Extends the deferral of expiries beyond the time for which the node is behind, or ends that
+    /// extension. An extension must begin before the node counts as caught up.
+    pub(crate) fn set_lacks_missed_writes(&self, lacks: bool) {
+        self.state.time.set_lacks_missed_writes(lacks);
     }
 
     /// Notes that the task of [`RawTable::tell_expiries`] runs.

@@ -1,7 +1,7 @@
 //! Questions about the state of the node.
 
 use super::Node;
-use crate::clock::ClusterClock;
+use crate::clock::{ClusterClock, VersionVector};
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::Liveness;
 use crate::members::Members;
@@ -79,8 +79,10 @@ impl<T: Tables> Node<T> {
 
     /// Returns true if this node executes no requests of some table until it has merged with a side
     /// that does. Clients belong on that side, which counts this node for its majority.
-    pub fn defers_to_other_side(&self) -> bool {
-        self.leaders.defers(&self.cx)
+    ///
+    /// `in_site` is true if clients stay in their site, so that other sites are of no use to them.
+    pub fn defers_to_other_side(&self, in_site: bool) -> bool {
+        self.leaders.defers(&self.cx, in_site)
     }
 
     /// Returns true if this node's copy of `table` was not open when it met `peer`, and the node
@@ -237,15 +239,39 @@ impl<T: Tables> Node<T> {
     /// latest message. Tables that take nothing from the peer do not count, nor do zonal ones
     /// for a peer in another site.
     pub fn is_current_with(&self, peer: Incarnation) -> bool {
-        self.cx.catalog.iter().all(|(id, known)| {
-            !known.writable
-                || known.mismatches.contains_key(&peer)
-                || self.holds.has(peer, id)
-                || self.cx.is_paused(id)
-                || self.cx.is_far(id, peer)
-                || self.replication[id].is_synced_with(peer)
-                    && self.cx.catalog.with(id, |table| table.is_current(peer))
-        })
+        let mut near = self.cx.catalog.iter().filter(|(id, _)| !self.cx.is_far(*id, peer));
+        near.all(|(id, _)| self.has_writes_of(id, peer, &mut None))
+    }
+
+    /// Returns the same as [`Node::is_current_with`] for one table, but for a peer in any site.
+    ///
+    /// The zonal writes of another site may come through the leader, so a message of the peer
+    /// proves nothing about them. The table must have the writes of the peer's report instead. The
+    /// first call stores that report in `awaited`, so that later writes do not prolong a wait.
+    pub fn has_writes_of(
+        &self,
+        id: TableId,
+        peer: Incarnation,
+        awaited: &mut Option<VersionVector>,
+    ) -> bool {
+        let catalog = &self.cx.catalog;
+        let takes_writes = catalog.has(id)
+            && catalog[id].writable
+            && !catalog[id].mismatches.contains_key(&peer)
+            && !self.holds.has(peer, id)
+            && !self.cx.is_paused(id);
+        if !takes_writes {
+            return true;
+        }
+        if !self.cx.is_far(id, peer) {
+            return self.replication[id].is_synced_with(peer)
+                && catalog.with(id, |table| table.is_current(peer));
+        }
+        let has_report = catalog.with(id, |table| {
+            let report = || table.reported(peer).map(|(seen, _)| seen).unwrap_or_default();
+            table.origins().covers_all(awaited.get_or_insert_with(report))
+        });
+        has_report && self.replication[id].has_content_of(&self.cx, id, peer)
     }
 
     /// The `seen` of every open table, for [`Node::drop_shared`]. After a split, a node that leaves

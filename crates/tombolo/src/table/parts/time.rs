@@ -1,6 +1,6 @@
 //! The time by which the readers of a table see expiries.
 
-use std::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Acquire, Ordering::Relaxed};
 use tombolo_core::Millis;
 
 /// Milliseconds since the last check for expiries that indicate a short pause of the process. The
@@ -20,6 +20,9 @@ pub(in crate::table) struct Time {
     reloads: AtomicU64,
     /// The steady time of the last check for expiries that watchers get on time.
     expiries_checked: AtomicU64,
+    /// True while the table lacks writes that were made during a pause of the process, although the
+    /// node serves again.
+    lacks_missed_writes: AtomicBool,
 }
 
 impl Time {
@@ -40,6 +43,15 @@ impl Time {
 
     pub(in crate::table) fn reloads(&self) -> u64 {
         self.reloads.load(Acquire)
+    }
+
+    #[inline]
+    pub(in crate::table) fn lacks_missed_writes(&self) -> bool {
+        self.lacks_missed_writes.load(Relaxed)
+    }
+
+    pub(in crate::table) fn set_lacks_missed_writes(&self, lacks: bool) {
+        self.lacks_missed_writes.store(lacks, Relaxed);
     }
 
     pub(in crate::table) fn note_expiry_check(&self, steady: Millis) {
