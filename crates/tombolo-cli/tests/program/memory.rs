@@ -464,6 +464,24 @@ fn a_full_node_frees_the_deletes_that_it_remembers_for_a_dead_node() {
 }
 
 #[test]
+fn the_backlog_of_events_is_freed_while_a_node_is_dead() {
+    let mut cluster = Cluster::ordered();
+    cluster.clients.truncate(1);
+    cluster.nodes[1].process.signal(Signal::KILL);
+    let client = &mut cluster.clients[0];
+    // The backlog keeps no values, so the keys have to be long.
+    let keys: Vec<String> = (0..16_000).map(|key| format!("{key:01000}")).collect();
+    let pairs = keys.iter().flat_map(|key| [key.as_str(), "v"]);
+    let mset: Vec<&str> = ["MSET"].into_iter().chain(pairs).collect();
+    assert_eq!(client.call(&mset).unwrap().error(), None);
+    let data = data_bytes(client).max(keys.len() * 1_100);
+    let classes = ["CONFIG", "SET", "notify-keyspace-events", "Ex"];
+    assert_eq!(client.call(&classes).unwrap().error(), None);
+    assert_eq!(client.call(&mset).unwrap().error(), None);
+    cluster.expect_at_most(data + BUSY_ALLOWANCE, "after a large transaction with events");
+}
+
+#[test]
 fn an_ordered_table_frees_small_arguments() {
     Cluster::ordered().run_all_workloads(SMALL);
 }

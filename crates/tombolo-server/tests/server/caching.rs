@@ -328,6 +328,20 @@ fn in_a_pipeline_the_invalidation_of_an_own_write_lies_between_two_replies() {
     client.ask("flushdb", "+OK|>2|$10|invalidate|_|");
 }
 
+#[apply(simulated)]
+fn in_broadcast_mode_a_flush_of_the_cache_also_follows_a_reply_with_an_old_value() {
+    let server = Server::start(Settings::default());
+    server.connect().ask("set a old", "+OK|");
+    let mut client = tracking(&server, "bcast");
+    // So many keys change that one flush replaces their invalidations.
+    let keys: Vec<_> = (0..2_000).map(|key| format!("{key:01000}")).collect();
+    let pairs = keys.iter().flat_map(|key| [key.as_bytes(), b"v"]);
+    client.ask("multi\r\nget a\r\nset a new", "+OK|+QUEUED|+QUEUED|");
+    client.command(&[&b"mset"[..]].into_iter().chain(pairs).collect::<Vec<_>>());
+    let flush = ">2|$10|invalidate|_|";
+    client.ask("exec\r\nping", &format!("+QUEUED|{flush}*3|$3|old|+OK|+OK|{flush}+PONG|"));
+}
+
 #[test]
 fn a_ping_of_a_redirect_target_follows_the_invalidations_of_earlier_writes() {
     let [leader, server] = pair();

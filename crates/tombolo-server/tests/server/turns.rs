@@ -588,3 +588,24 @@ fn each_idle_entry_is_claimed_by_one_waiting_consumer() {
         assert_eq!(patient.reply()[0][1][0][0], "3-0");
     });
 }
+
+#[test]
+fn another_consumer_claims_an_idle_entry_while_the_first_one_does_not_read() {
+    let (server, mut client) = server();
+    client.ask("xgroup create s g 0 mkstream", "+OK|");
+    client.call("xadd s 1 f v");
+    client.call("xreadgroup group g crashed streams s >");
+    let claim = |name, idle| format!("xreadgroup group g {name} block 0 claim {idle} streams s >");
+    let line = format!("hello 3\r\nsubscribe news\r\n{}", claim("stuck", 600_000));
+    let _stuck = blocked(&server, &line);
+    let mut standby = blocked(&server, &claim("standby", 700_000));
+    // More than the sockets take, and less than would disconnect the subscriber.
+    let message = vec![b'm'; 1 << 20];
+    for _ in 0..24 {
+        client.command(&[b"publish", b"news", &message]);
+        assert_eq!(client.reply(), 1);
+    }
+    client.call("xclaim s g crashed 0 1 idle 800000 justid");
+    assert_eq!(standby.reply()[0][1][0][0], "1-0");
+    assert!(client.info("clients").contains("blocked_clients:1"), "the first one still waits");
+}

@@ -302,3 +302,27 @@ impl Known {
         removed
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_second_read_does_not_hide_a_change_that_is_not_reported_yet() {
+        let node = Node::builder().listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
+        let table = node.raw_table_with("prices", Default::default()).await.unwrap();
+        let caches = Caches::new(node, Arc::default());
+        let readers = Readers::default();
+        let [early_client, late_client] = [1, 2];
+        table.insert(b"tea", b"old", None).unwrap();
+        readers.note(&caches, early_client, &table, b"tea");
+        table.insert(b"tea", b"new", None).unwrap();
+        readers.note(&caches, early_client, &table, b"tea");
+        readers.note(&caches, late_client, &table, b"tea");
+        readers.tell(&caches, &table, vec![Written { key: b"tea"[..].into(), is_member: false }]);
+        // A client is forgotten when it gets its invalidation.
+        let known = lock(&readers.0);
+        let left: Vec<u64> = known.readers[&b"tea"[..]].iter().map(|(client, _)| *client).collect();
+        assert_eq!(left, [late_client]);
+    }
+}
