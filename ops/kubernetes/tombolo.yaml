@@ -124,6 +124,8 @@ spec:
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: TOMBOLO_ZONE, value: "$(REGION)/$(ZONE)"}
+            # The Service leaves the connections to a pod open when the pod is no longer ready.
+            - {name: TOMBOLO_REQUIRE_MAJORITY, value: "true"}
             # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET

@@ -96,6 +96,10 @@ settings! {
     /// site. A site with its own master keeps its clients while it is cut off. Set it on all nodes.
     "failover-scope" failover_scope: FailoverScope = FAILOVER_SCOPE, default "cluster";
 
+    /// Closes all connections of Redis clients while this node has no majority. Set it behind a
+    /// load balancer that leaves connections open on a node that fails its health check.
+    "require-majority" require_majority: bool = TRUTH, default "false";
+
     /// Address for health, metrics and status over HTTP.
     "http" http: SocketAddr = SOCKET, default "127.0.0.1:7380";
 

@@ -236,6 +236,7 @@ fn spawn_servers(
         ack_timeout: config.ack_timeout,
         max_connections: grant.connections.redis,
         idle_timeout: config.idle_timeout,
+        require_majority: config.require_majority,
         max_reply: config.max_reply,
         ..resp::Settings::default()
     };

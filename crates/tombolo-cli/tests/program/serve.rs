@@ -1,7 +1,8 @@
 //! `tombolo serve` from the operator's view: defaults, invalid values, ports in use, logs.
 
 use std::fs::{File, OpenOptions};
-use std::net::TcpListener;
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Stdio;
@@ -49,6 +50,23 @@ fn a_single_node_serves_clients_and_leaves_in_order() {
     );
     assert!(log.contains(&addresses), "{log}");
     assert!(log.contains("solo left the cluster"), "{log}");
+}
+
+/// A proxy tries the next node after a refusal, but not after a connection that was accepted.
+#[test]
+fn a_stopping_node_refuses_a_client_that_reconnects_at_once() {
+    // The opposite order of the two steps shows only in some runs.
+    for _ in 0..20 {
+        let node = Node::start("solo", &[]);
+        node.wait_until_ready();
+        let address = node.resp();
+        let mut client = TcpStream::connect(&address).unwrap();
+        client.write_all(b"PING\r\n").unwrap();
+        client.read_exact(&mut [0; 7]).unwrap();
+        node.process.signal(Signal::TERM);
+        assert_eq!(client.read(&mut [0]).unwrap(), 0);
+        assert!(TcpStream::connect(&address).is_err());
+    }
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod events;
 mod eviction;
 mod export;
 mod failure;
+mod fencing;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod kill;
@@ -61,9 +62,10 @@ use self::clients::order::in_order;
 use self::clients::registry::ClientInfo;
 use self::commands::TABLE;
 use self::connection::Connection;
+use self::fencing::Fencing;
 use self::master::Candidacy;
 use self::own_tables::keep_saved;
-use self::sentinel::{Fencing, Sentinel};
+use self::sentinel::Sentinel;
 use self::shared::Shared;
 use crate::accept::{Backlog, Failures};
 use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
@@ -161,6 +163,7 @@ async fn listen(
     shared.settings.activity.attach(&shared);
 
     let mut connections = TaskSet::default();
+    let closing = CancellationToken::new();
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&shared))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&shared))));
@@ -199,19 +202,22 @@ async fn listen(
             // Reap finished tasks, whose results would otherwise accumulate in the set.
             Some(_) = connections.join_next() => {}
             (accepted, found) = backlog.take(listeners.accept()) => match accepted {
-                Ok(accepted) => admit(accepted, found, &shared, &shutdown, &mut connections),
+                Ok(accepted) => admit(accepted, found, &shared, &closing, &mut connections),
                 Err(error) => failures.pause(&error).await,
             },
         }
     }
-    // New clients are refused from here on, while the connected ones finish.
     drop((listeners, watching));
-    drain(connections).await;
+    drain(connections, &closing).await;
     Ok(())
 }
 
-/// Waits for the connections to end, and aborts those that outlast the grace period.
-async fn drain(mut connections: TaskSet<()>) {
+/// Tells the connections to end by `closing`, and aborts those that outlast the grace period.
+///
+/// Close the ports first. A client that reconnects at once is then refused, and its proxy tries the
+/// next node. The proxy cannot do that for a connection that the port has accepted.
+async fn drain(mut connections: TaskSet<()>, closing: &CancellationToken) {
+    closing.cancel();
     let drained = async { while connections.join_next().await.is_some() {} };
     if timeout(GRACE, drained).await.is_err() {
         connections.shutdown().await;
@@ -270,10 +276,7 @@ async fn watch_master(shared: Arc<Shared>) {
     loop {
         // Until its clients are disconnected, a node that is cut off gives out locks.
         let peer_lost = shared.node.peer_lost();
-        let majority = candidacy.renew();
-        if let Some(sentinel) = &shared.sentinel {
-            sentinel.follow(&majority, &mut fencing, &shared.registry);
-        }
+        fencing.follow(&candidacy.renew(), &shared);
         let _ = timeout(interval, peer_lost).await;
     }
 }
@@ -346,12 +349,12 @@ fn admit(
     Accepted { stream, is_sentinel }: Accepted,
     found: Duration,
     shared: &Arc<Shared>,
-    shutdown: &CancellationToken,
+    closing: &CancellationToken,
     connections: &mut TaskSet<()>,
 ) {
     shared.counters.connections.fetch_add(1, Ordering::Relaxed);
     // No reply: a closed connection is the one thing after which every client asks for the master.
-    if !is_sentinel && shared.sentinel.as_ref().is_some_and(Sentinel::turns_away) {
+    if !is_sentinel && shared.turns_away.load(Ordering::Relaxed) {
         shared.counters.rejected_connections.fetch_add(1, Ordering::Relaxed);
         return;
     }
@@ -378,7 +381,7 @@ fn admit(
     let known = Arc::clone(&client);
     // Use a child token per connection. Otherwise all would contend for the waiter list of one
     // token.
-    let stop = shutdown.child_token();
+    let stop = closing.child_token();
     let task = connections.spawn(in_order(async move {
         if let Err(error) = serve(stream, found, shared, client, &stop).await {
             tracing::debug!(%error, id = entry.id, "a Redis connection failed");

@@ -1,12 +1,11 @@
 //! The node as a Redis Sentinel, which tells clients the address of the [master](super::master).
 //!
 //! A client asks once, and then stays with its node. So the Sentinel also announces each change of
-//! the master, and disconnects the clients of a node that loses its majority, so that they ask
-//! again.
+//! the master, and a node that loses its majority [disconnects its clients](super::fencing), so
+//! that they ask again.
 
 use std::fmt;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -14,8 +13,7 @@ use tombolo::Node;
 use tombolo::raw::LocalTopics;
 use tombolo_platform::net::Listener;
 
-use super::clients::registry::Registry;
-use super::master::{Candidate, Majority, MasterChoice};
+use super::master::{Candidate, MasterChoice};
 use crate::lock::lock;
 
 /// Time for which a new master is named before it is announced. Clients that have lost their
@@ -81,14 +79,6 @@ struct Named {
     replaced: Option<(Offer, Instant)>,
 }
 
-/// What [`Sentinel::follow`] remembers between its calls.
-#[derive(Default)]
-pub(super) struct Fencing {
-    was_master: bool,
-    /// The time until which clients are turned away, unless the majority returns.
-    closed_until: Option<Instant>,
-}
-
 /// The state of a node's Sentinel.
 pub(crate) struct Sentinel {
     pub(super) choice: MasterChoice,
@@ -96,10 +86,9 @@ pub(crate) struct Sentinel {
     pub(crate) own: Offer,
     /// The channels of the port. Clients of the data can neither publish nor be heard here.
     pub(crate) channels: LocalTopics,
-    named_after_loss: Duration,
+    /// See [`SentinelPort::named_after_loss`].
+    pub(super) named_after_loss: Duration,
     named: Mutex<Named>,
-    /// True while the node takes no clients of its data.
-    turns_away: AtomicBool,
 }
 
 impl Sentinel {
@@ -111,7 +100,6 @@ impl Sentinel {
             channels: node.local_topics(),
             named_after_loss: port.named_after_loss,
             named: Mutex::default(),
-            turns_away: AtomicBool::new(false),
         };
         (sentinel, port.listener)
     }
@@ -134,7 +122,7 @@ impl Sentinel {
     }
 
     /// Announces the change of the master, if that is due.
-    fn announce_change(&self) {
+    pub(super) fn announce_change(&self) {
         let mut named = lock(&self.named);
         let due = named.replaced.take_if(|(_, due)| *due <= Instant::now());
         let Some(((old, _), new)) = due.zip(named.latest.clone()) else { return };
@@ -147,35 +135,6 @@ impl Sentinel {
                 self.channels.publish("+sdown", format!("master {name} {}", old.data));
             }
             self.channels.publish("+switch-master", format!("{name} {} {}", old.data, new.data));
-        }
-    }
-
-    /// Returns true while new clients of the data are to be disconnected.
-    pub(crate) fn turns_away(&self) -> bool {
-        self.turns_away.load(Ordering::Relaxed)
-    }
-
-    /// Acts on a renewal of the node's candidacy, and announces changes of the master.
-    ///
-    /// When the node loses its majority, it disconnects the clients of its data, so that they ask
-    /// again. A master goes on doing so until no other Sentinel can send them back.
-    pub(super) fn follow(&self, majority: &Majority, fencing: &mut Fencing, registry: &Registry) {
-        if let Majority::JustLost(why) = majority {
-            tracing::warn!("the Sentinel names no master, and disconnects the clients: {why}");
-            fencing.closed_until =
-                fencing.was_master.then(|| Instant::now() + self.named_after_loss);
-        }
-        let is_closed = !matches!(majority, Majority::Present)
-            && fencing.closed_until.is_some_and(|until| Instant::now() < until);
-        self.turns_away.store(is_closed, Ordering::Relaxed);
-        if is_closed || matches!(majority, Majority::JustLost(_)) {
-            let clients = registry.clients();
-            clients.iter().filter(|client| !client.is_sentinel).for_each(|it| it.kill());
-        }
-        // The majority may be lost just now, and the next call must still know the master.
-        if let Ok(master) = self.master() {
-            fencing.was_master = master.node == self.own.node;
-            self.announce_change();
         }
     }
 }

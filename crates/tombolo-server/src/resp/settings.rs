@@ -49,6 +49,9 @@ pub struct Settings {
     pub ack_timeout: Duration,
     /// Time after which a connection without requests is closed. By default, connections stay open.
     pub idle_timeout: Option<Duration>,
+    /// True if the node closes all connections to its Redis port while it has no majority. By
+    /// default, every side of a network partition serves its clients.
+    pub require_majority: bool,
     /// Time after which a connection is closed whose client does not read its replies, or does not
     /// finish a request.
     pub stall_timeout: Duration,
@@ -87,6 +90,7 @@ impl Default for Settings {
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),
             idle_timeout: None,
+            require_majority: false,
             stall_timeout: Duration::from_secs(60),
             login_timeout: Duration::from_secs(10),
             activity: Arc::default(),

@@ -45,6 +45,8 @@ pub(crate) struct Shared {
     pub(crate) port: u16,
     pub(crate) master_choice: MasterChoice,
     pub(crate) sentinel: Option<Sentinel>,
+    /// True while the node closes new connections to its Redis port, for lack of a majority.
+    pub(super) turns_away: AtomicBool,
     pub(crate) registry: Arc<Registry>,
     pub(crate) started: Instant,
     /// The same moment, in seconds since the Unix epoch.
@@ -174,6 +176,7 @@ impl Shared {
             port,
             master_choice,
             sentinel,
+            turns_away: AtomicBool::new(false),
             registry,
             started: Instant::now(),
             start_time: unix_millis() / 1000,

@@ -9,7 +9,7 @@ use tombolo_platform::task::sleep;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, cut, heal, pair, trio, until, web, whole};
+use crate::support::{Client, Server, cut, heal, pair, trio, trio_with, until, web, whole};
 
 /// Longer than any test, so that a master which is cut off turns its clients away until the heal.
 const NAMED_AFTER_LOSS: Duration = Duration::from_secs(3_600);
@@ -175,6 +175,26 @@ fn another_node_that_is_cut_off_closes_its_connections_once_and_serves_on() {
     until("it serves", || is_served(servers[2].connect()));
     until_it_names(&servers[2], None);
     until_it_names(&servers[1], Some(&servers[0]));
+}
+
+#[apply(simulated)]
+fn a_node_that_requires_a_majority_has_no_clients_while_it_is_cut_off() {
+    let servers = trio_with(&Settings { require_majority: true, ..Settings::default() });
+    until("all nodes serve", || servers.iter().all(|server| is_served(server.connect())));
+    let mut stays = servers[1].connect();
+    let mut idle = servers[2].connect();
+    idle.ask("ping", "+PONG|");
+    cut_off(&servers, 2);
+    idle.expect_end();
+    // Kubernetes goes on sending new connections to the node for some seconds.
+    for _ in 0..10 {
+        assert!(!is_served(servers[2].connect()));
+        sleep(Duration::from_secs(1));
+    }
+    stays.ask("set missed 1", "+OK|");
+    heal(&servers);
+    until("n3 serves again", || is_served(servers[2].connect()));
+    servers[2].connect().ask("get missed", "$1|1|");
 }
 
 #[apply(simulated)]

@@ -120,6 +120,10 @@ spec:
             # A site that is cut off keeps the pods in its Service.
             - {name: TOMBOLO_FAILOVER_SCOPE, value: site}
             {{- end }}
+            {{- if not (hasKey .Values.settings "require-majority") }}
+            # The Service leaves the connections to a pod open when the pod is no longer ready.
+            - {name: TOMBOLO_REQUIRE_MAJORITY, value: "true"}
+            {{- end }}
             # The root of the volume belongs to root.
             - {name: TOMBOLO_DATA_DIR, value: /data/tombolo}
             - name: TOMBOLO_SECRET
