@@ -324,6 +324,18 @@ def check_balancer_in_split(nodes):
     wait_for(lambda: reached() == {"n1"}, "HAProxy returns to the first master")
 
 
+def check_balancer_reload(nodes):
+    """Checks that no connection stays with the old HAProxy process, which follows no failover."""
+    with socket.create_connection(BALANCER) as client:
+        client.sendall(b"PING\r\n")
+        assert client.recv(4096) == b"+PONG\r\n"
+        old = nodes.balancer
+        nodes.balancer = subprocess.Popen(["haproxy", "-db", "-f", nodes.configuration(),
+                                           "-sf", str(old.pid)])
+        wait_for(lambda: old.poll() is not None, "the old HAProxy process has ended")
+    wait_for(nodes.whole, "the new HAProxy process has found the master")
+
+
 def try_at_volume(nodes, _server, command, name):
     """Returns a program's output with Redis and with Tombolo, and a remark with its times."""
     expected, redis = run(command, REDIS, [REDIS], name)
@@ -443,6 +455,7 @@ def main():
             nodes.stop()
             nodes = Nodes(binary, pathlib.Path(folder), strict=False)
             check_balancer_in_split(nodes)
+            check_balancer_reload(nodes)
             if "BullMQ" in splits:
                 check_job_ids_in_split(nodes)
             if options.by_name:
