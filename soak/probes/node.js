@@ -360,6 +360,37 @@ programs["socket.io (streams)"] = async () => {
   await show("recovered", () => client.recovered);
 };
 
+programs["resumable-stream"] = async () => {
+  const { createResumableStreamContext } = require("resumable-stream");
+  const { text } = require("node:stream/consumers");
+  const clients = await Promise.all(Array.from({ length: 4 }, () => nodeRedis()));
+  const server = (subscriber, publisher) =>
+    createResumableStreamContext({ waitUntil: null, subscriber, publisher });
+  const producer = server(clients[0], clients[1]);
+  const consumer = server(clients[2], clients[3]);
+  // One server begins a stream, and another one resumes it. That must take at most a second.
+  const resume = async () => {
+    const id = crypto.randomUUID();
+    let source;
+    const makeStream = () => new ReadableStream({ start: (controller) => (source = controller) });
+    const first = await producer.resumableStream(id, makeStream);
+    source.enqueue("before,");
+    await first.getReader().read();
+    const resumed = await consumer.resumeExistingStream(id);
+    source.enqueue("after");
+    source.close();
+    return text(resumed);
+  };
+  const resumeMany = async () => {
+    await Promise.all(clients.map((client) => client.ping()));
+    const texts = await Promise.all(Array.from({ length: 30 }, resume));
+    return texts.filter((it) => it === "before,after").length;
+  };
+  await show("resumed", resumeMany);
+  await pause();
+  await show("resumed", resumeMany);
+};
+
 programs.BullMQ = async () => {
   const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
   const connection = { host, port };

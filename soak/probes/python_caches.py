@@ -225,6 +225,38 @@ def cashews():
     run_async(steps)
 
 
+@program("cashews with its cache", "cashews")
+def cashews_with_its_cache():
+    from cashews import Cache
+    from cashews.backends.memory import Memory
+
+    # cashews gets no invalidations over RESP3, which is the default of redis-py 8.
+    url = f"{URL}?protocol=2"
+    copies = Memory()
+    reader = Cache()
+    reader.setup(url, client_side=True, local_cache=copies, suppress=False)
+    writer = Cache()
+    writer.setup(url, client_side=True, suppress=False)
+
+    async def follows(value):
+        """Returns the reader's value, and its local copy, once the invalidation has come."""
+        await reader.get("price")
+        await writer.set("price", value)
+        for _ in range(500):
+            if await reader.get("price") == value:
+                break
+            await asyncio.sleep(0.01)
+        return await reader.get("price"), await copies.get("price")
+
+    def steps(show):
+        for value in ("1", "2"):
+            show("follows", lambda: follows(value))
+        pause()
+        for value in ("3", "4"):
+            show("follows", lambda: follows(value))
+    run_async(steps)
+
+
 @program("fastapi-cache2")
 def fastapi_cache():
     from fastapi import FastAPI

@@ -1,6 +1,9 @@
 """Clients, locks, messages and queues in Python libraries."""
 
 import asyncio
+import signal
+import subprocess
+import sys
 import time
 
 from common import NODES, URL, main, pause, program, show
@@ -97,6 +100,47 @@ def pottery():
     show("release", lock.release)
     show("free", lambda: Redlock(key="job", masters={client}).acquire(blocking=False))
     show("dict", lambda: dict(people))
+
+
+LOCK_HOLDER = """
+import sys, portalocker, redis
+lock = portalocker.RedisLock("job", connection=redis.from_url(sys.argv[1], decode_responses=True))
+lock.acquire()
+print("locked", flush=True)
+sys.stdin.read()
+"""
+
+
+@program("portalocker")
+def portalocker_lock():
+    import portalocker
+    import redis
+
+    def acquires(seconds):
+        client = redis.from_url(URL, decode_responses=True)
+        try:
+            with portalocker.RedisLock("job", connection=client, timeout=seconds):
+                return True
+        except portalocker.AlreadyLocked:
+            return False
+
+    def contend():
+        """Tries the lock while its holder runs, and while the holder is suspended. portalocker
+        removes a hung holder with CLIENT KILL, which works only on the holder's node."""
+        with subprocess.Popen([sys.executable, "-c", LOCK_HOLDER, URL], text=True,
+                              stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+            try:
+                if holder.stdout.readline() != "locked\n":
+                    raise ConnectionError("the holder did not get the lock")
+                while_running = acquires(0.3)
+                holder.send_signal(signal.SIGSTOP)
+                return {"while it runs": while_running, "while it hangs": acquires(5)}
+            finally:
+                holder.kill()
+
+    show("acquired", contend)
+    pause()
+    show("acquired", contend)
 
 
 def received(messages, seconds=10):
