@@ -26,8 +26,8 @@
 //! | input | from | to |
 //! |---|---|---|
 //! | a link comes up | any | `Connected` |
-//! | a [`LinkSample`] shows an overdue probe | `Connected` | `Unresponsive` |
-//! | a sample shows that bytes have arrived | `Unresponsive` | `Connected` |
+//! | a [`LinkSample`] shows an overdue probe or data probe | `Connected` | `Unresponsive` |
+//! | a sample shows that no probe is overdue | `Unresponsive` | `Connected` |
 //! | a sample shows a [`LinkFailure`] | `Connected`, `Unresponsive` | the driver closes the link |
 //! | the link ends | `Connected`, `Unresponsive` | `Indirect` or `Suspect` |
 //! | the members' lists of links contain a path | any without a link | `Indirect` |
@@ -85,12 +85,16 @@ use alloc::vec;
 use alloc::vec::Vec;
 pub(crate) use flapping::FlapDamping;
 use flapping::LinkHistory;
+use sample::SkippedBacklog;
 pub use sample::{LinkFailure, LinkSample};
 use timeouts::millis;
 pub use timeouts::{LivenessTimeouts, TICK};
 
 /// Number of members that stay listed after their goodbye. The most recent ones are kept.
 const MAX_LEFT_LISTED: usize = 16;
+
+/// Milliseconds that a running peer may need to report the loss of one of its links.
+const LINK_REPORT_DELAY: u64 = 250;
 
 /// What this node knows about whether another process is alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -218,12 +222,24 @@ struct Peer {
     /// True if the peer did not close the last link. If its port refuses connections after that,
     /// the cause may be a firewall.
     was_dropped_here: bool,
+    /// True if the peer was lost together with a majority. See [`Liveness::note_lost_majority`].
+    was_lost_with_majority: bool,
+    /// True if a link has shown that the peer is in this node's site.
+    is_in_site: bool,
+    /// The time at which the last link ended.
+    unlinked_at: Option<Millis>,
+    /// In the state `Unresponsive`: the time at which bytes last arrived.
+    last_seen: Millis,
+    /// True if the peer named another site than this node's when it last linked.
+    is_in_other_site: bool,
     /// The time at which the last link failed with [`LinkFailure::Silent`].
     timed_out_at: Option<Millis>,
     /// In the state `Suspect`: the time at which the peer becomes `Unreachable`.
     suspect_until: Millis,
     /// In the state `Unresponsive`: [`LinkSample::queue_overflows`] when that state began.
     overflows_before: u64,
+    /// The ops that were queued when the state `Unresponsive` ended, until their trial is over.
+    backlog: Option<SkippedBacklog>,
     history: LinkHistory,
 }
 
@@ -238,9 +254,15 @@ impl Peer {
             since: now,
             evidence: Evidence::None,
             was_dropped_here: false,
+            was_lost_with_majority: false,
+            is_in_site: false,
+            unlinked_at: None,
+            last_seen: now,
+            is_in_other_site: false,
             timed_out_at: None,
             suspect_until: now,
             overflows_before: 0,
+            backlog: None,
             history: LinkHistory::default(),
         }
     }
@@ -339,7 +361,18 @@ impl Liveness {
         peer.state = PeerState::Connected;
         peer.evidence = Evidence::None;
         peer.timed_out_at = None;
+        peer.backlog = None;
         peer.history.link_up(self.damping, now);
+    }
+
+    /// Records whether the linked `process` is in another site than this node.
+    pub(crate) fn set_in_other_site(&mut self, process: Incarnation, is_in_other_site: bool) {
+        self.peers.entry(process).and_modify(|peer| peer.is_in_other_site = is_in_other_site);
+    }
+
+    /// Records that the linked `process` is in this node's site.
+    pub(crate) fn note_in_site(&mut self, process: Incarnation) {
+        self.peers.get_mut(&process).expect("a linked process has a state").is_in_site = true;
     }
 
     /// Records that the link to `process` ended, either `closed` by the peer or dropped here. The
@@ -349,6 +382,7 @@ impl Liveness {
         assert!(peer.state.is_linked(), "a link ends once");
         peer.history.link_down(self.damping, peer.state == PeerState::Unresponsive, now);
         peer.was_dropped_here = !closed;
+        peer.unlinked_at = Some(now);
         peer.evidence = if closed { Evidence::Closed } else { Evidence::Silence };
         peer.suspect(&self.timeouts, now);
     }
@@ -362,6 +396,7 @@ impl Liveness {
         now: Millis,
     ) -> Option<LinkFailure> {
         let peer = self.peers.get_mut(&process).filter(|peer| peer.state.is_linked())?;
+        peer.last_seen = Millis(now.0.saturating_sub(sample.silent_for));
         match (peer.state, sample.is_probe_overdue(&self.timeouts)) {
             (PeerState::Connected, true) => {
                 peer.state = PeerState::Unresponsive;
@@ -372,7 +407,16 @@ impl Liveness {
             (PeerState::Unresponsive, false) if peer.overflows_before < sample.queue_overflows => {
                 return Some(LinkFailure::QueueOverflowed);
             }
-            (PeerState::Unresponsive, false) => peer.state = PeerState::Connected,
+            (PeerState::Unresponsive, false) => {
+                peer.state = PeerState::Connected;
+                peer.backlog = Some(SkippedBacklog::new(sample, now));
+            }
+            (PeerState::Connected, false) => {
+                let tried = peer.backlog.take_if(|backlog| backlog.is_trial_over(now));
+                if tried.is_some_and(|backlog| backlog.is_too_long(sample)) {
+                    return Some(LinkFailure::BacklogTooLong);
+                }
+            }
             _ => {}
         }
         let failure = sample.failure(&self.timeouts)?;
@@ -426,8 +470,43 @@ impl Liveness {
         }
         let previous_hops = self.find_paths(&links);
         self.paths_changed |= previous_hops != self.previous_hops;
-        self.previous_hops = previous_hops;
+        let hops_before = core::mem::replace(&mut self.previous_hops, previous_hops);
+        self.note_lost_majority(&hops_before);
         self.advance(now)
+    }
+
+    /// Marks the members that have just lost their paths, if they are several, and at least as many
+    /// as the nodes that remain.
+    ///
+    /// A firewall that resets connections, or a proxy that stops, looks like the end of all
+    /// processes behind it. If that cuts A off from B and C, A must not conclude that it is the
+    /// only member left, because B and C still have a majority.
+    ///
+    /// Processes that end one after the other are not marked. When B is killed, C sends A a list of
+    /// links without B. So B loses its path before C does. Behind a firewall, C's last list still
+    /// names B, and both lose their paths in the same update.
+    ///
+    /// The marks are cleared once this node and the peers that it reaches outnumber the marked
+    /// members, for example because new nodes have replaced those.
+    fn note_lost_majority(&mut self, hops_before: &BTreeMap<Incarnation, Incarnation>) {
+        let mut lost = Vec::new();
+        let mut remaining = 1;
+        for (process, peer) in &mut self.peers {
+            if !peer.is_member || peer.has_left {
+                peer.was_lost_with_majority = false;
+            } else if self.previous_hops.contains_key(process) {
+                peer.was_lost_with_majority = false;
+                remaining += 1;
+            } else if hops_before.contains_key(process) {
+                lost.push(peer);
+            }
+        }
+        if lost.len() >= remaining.max(2) {
+            lost.into_iter().for_each(|peer| peer.was_lost_with_majority = true);
+        }
+        if self.peers.values().filter(|peer| peer.was_lost_with_majority).count() < remaining {
+            self.peers.values_mut().for_each(|peer| peer.was_lost_with_majority = false);
+        }
     }
 
     /// Searches breadth-first from this node's links, through the `links` that the members report.
@@ -480,13 +559,12 @@ impl Liveness {
         // The penalty is waived while this node and its stable peers are no majority. A write that
         // waits for no peer is lost if this process is killed. And majorities count only awaited
         // peers, so a cluster whose links all broke would have no master until the penalties end.
-        let is_stable = |peer: &&Peer| peer.state.is_linked() && !peer.history.is_flapping();
-        let stable = self.peers.values().filter(is_stable).count();
-        let is_counted = |peer: &&Peer| peer.state.is_linked() || !self.has_surely_ended(&peer.id);
-        let counted = self.peers.values().filter(is_counted).count();
-        let is_waived = 2 * (stable + 1) <= counted + 1;
+        // The same holds within this node's site, for zonal tables and the failover scope `site`.
+        let is_waived_for_all = self.lacks_stable_majority(|_| true);
+        let is_waived_in_site = self.lacks_stable_majority(|peer| peer.is_in_site);
         let mut has_ended_any = false;
         for (process, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.state.is_linked()) {
+            let is_waived = is_waived_for_all || is_waived_in_site && peer.is_in_site;
             let is_due = peer.history.penalty_end().is_some_and(|end| is_waived || end <= now);
             if is_due && has_caught_up(*process) {
                 peer.history.end_penalty();
@@ -494,6 +572,14 @@ impl Liveness {
             }
         }
         has_ended_any
+    }
+
+    /// Returns true unless this node and its stable peers are more than half of a group of nodes.
+    fn lacks_stable_majority(&self, is_in_group: fn(&Peer) -> bool) -> bool {
+        let group = || self.peers.values().filter(|peer| is_in_group(peer));
+        let is_stable = |peer: &&Peer| peer.state.is_linked() && !peer.history.is_flapping();
+        let is_counted = |peer: &&Peer| peer.state.is_linked() || !self.has_surely_ended(&peer.id);
+        2 * (group().filter(is_stable).count() + 1) <= group().filter(is_counted).count() + 1
     }
 
     /// Returns true if [`Liveness::paths`] has changed since the last call.
@@ -535,6 +621,45 @@ impl Liveness {
         self.state(process) == PeerState::Unresponsive
     }
 
+    /// Returns the linked processes whose probe is overdue.
+    pub(crate) fn unresponsive(&self) -> BTreeSet<Incarnation> {
+        self.peers.keys().copied().filter(|process| self.is_unresponsive(*process)).collect()
+    }
+
+    /// Returns true if `process` is known to be in another site, even if its link has ended.
+    pub(crate) fn is_in_other_site(&self, process: Incarnation) -> bool {
+        self.peers.get(&process).is_some_and(|peer| peer.is_in_other_site)
+    }
+
+    /// Returns true if the port of `process` refuses connections, and no link to it has timed out
+    /// before. Unlike [`Liveness::has_surely_ended`], this ignores the paths through other nodes.
+    pub(crate) fn has_closed_port(&self, process: Incarnation) -> bool {
+        let is_closed = |peer: &Peer| peer.evidence == Evidence::Refused && !peer.was_dropped_here;
+        self.peers.get(&process).is_some_and(is_closed)
+    }
+
+    /// Returns true if `process` has ended, although the unresponsive `witness` may still report a
+    /// link to it.
+    ///
+    /// For example, C is suspended, and A is killed. B finds the port of A closed, and the list of
+    /// C is merely stale. But if C has kept reporting the link after B had lost its own, then A is
+    /// running, and the closed port is a firewall in front of B.
+    pub(crate) fn has_ended_unnoticed_by(
+        &self,
+        process: Incarnation,
+        witness: Incarnation,
+    ) -> bool {
+        let Some(peer) = self.peers.get(&process).filter(|it| it.is_member && !it.has_left) else {
+            return true;
+        };
+        let last_seen = self.peers.get(&witness).map(|it| it.last_seen);
+        let is_unnoticed = |(lost, seen): (Millis, Millis)| seen <= lost.plus(LINK_REPORT_DELAY);
+        // Writers do not wait for a flapping peer, so this node may lack acknowledged writes.
+        self.has_closed_port(process)
+            && !peer.history.is_flapping()
+            && peer.unlinked_at.zip(last_seen).is_some_and(is_unnoticed)
+    }
+
     /// Returns what the status shows about `member`, which may also be this node, or a node that
     /// left before this node started.
     pub fn report(&self, member: &Member) -> MemberLiveness {
@@ -568,10 +693,12 @@ impl Liveness {
     /// need not count it.
     ///
     /// This is stricter than [`Liveness::has_ended`]. If the link timed out before the port began
-    /// to refuse connections, both may be the work of a firewall.
+    /// to refuse connections, both may be the work of a firewall. So may the loss of half of the
+    /// members at once.
     pub fn has_surely_ended(&self, id: &NodeId) -> bool {
         self.peers.get(&id.incarnation()).is_some_and(|peer| {
-            peer.has_left || peer.state == PeerState::Ended && !peer.was_dropped_here
+            let may_be_cut_off = peer.was_dropped_here || peer.was_lost_with_majority;
+            peer.has_left || peer.state == PeerState::Ended && !may_be_cut_off
         })
     }
 

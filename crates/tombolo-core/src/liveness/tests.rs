@@ -99,6 +99,15 @@ fn probe(age: u64) -> LinkSample {
 }
 
 #[test]
+fn a_peer_is_unresponsive_while_only_its_data_connection_is_stalled() {
+    let mut a = Observer::linked_to(&["b"]);
+    for (data_stalled_for, state) in [(900, Connected), (1_000, Unresponsive), (0, Connected)] {
+        assert_eq!(a.sample("b", LinkSample { data_stalled_for, ..probe(0) }), None);
+        assert_eq!(a.state("b"), state);
+    }
+}
+
+#[test]
 fn the_example_of_the_overview() {
     let mut a = Observer::linked_to(&["b", "c"]);
     a.hears_links_of("b", &["c"]);
@@ -221,6 +230,42 @@ fn a_closed_port_after_a_timeout_may_be_a_firewall() {
 }
 
 #[test]
+fn closed_ports_of_a_majority_that_was_lost_at_once_may_be_a_firewall() {
+    let mut a = Observer::linked_to(&["b", "c", "d", "e"]);
+    let beyond = ["c", "d", "e"];
+    a.hears_links_of("b", &beyond);
+    for peer in beyond {
+        a.unlink(peer);
+        a.dial(peer, Evidence::Refused);
+    }
+    a.hears_links_of("b", &[]);
+    let surely_ended = |a: &Observer| beyond.map(|it| a.liveness.has_surely_ended(&id(it)));
+    assert_eq!(beyond.map(|peer| a.state(peer)), [Ended; 3]);
+    assert_eq!(surely_ended(&a), [false; 3]);
+    a.link("f");
+    assert_eq!(surely_ended(&a), [false; 3]);
+    a.link("g");
+    assert_eq!(surely_ended(&a), [true; 3], "the new nodes have made a majority");
+}
+
+#[test]
+fn peers_that_are_killed_one_after_the_other_have_surely_ended() {
+    for (is_first_loss_reported, has_surely_ended) in [(true, true), (false, false)] {
+        let mut a = Observer::linked_to(&["b", "c"]);
+        a.hears_links_of("c", &["b"]);
+        a.unlink("b");
+        if is_first_loss_reported {
+            a.hears_links_of("c", &[]);
+        }
+        a.unlink("c");
+        for peer in ["b", "c"] {
+            a.dial(peer, Evidence::Refused);
+            assert_eq!(a.liveness.has_surely_ended(&id(peer)), has_surely_ended, "{peer}");
+        }
+    }
+}
+
+#[test]
 fn a_goodbye_is_reported_once_and_never_as_down() {
     let mut a = Observer::linked_to(&["b"]);
     a.member("b").left = true;
@@ -261,6 +306,23 @@ fn a_peer_that_lost_ops_while_unresponsive_gets_a_new_link() {
     a.sample("b", sample(700, 1));
     assert_eq!(a.sample("b", sample(0, 2)), Some(LinkFailure::QueueOverflowed));
     assert_eq!(a.state("b"), Unresponsive);
+}
+
+#[test]
+fn a_peer_gets_a_new_link_only_if_its_skipped_backlog_drains_slowly() {
+    let too_long = Some(LinkFailure::BacklogTooLong);
+    for (skipped_bytes, sent, failure) in
+        [(5_000_000, 1_000_000, too_long), (5_000_000, 3_000_000, None), (100_000, 0, None)]
+    {
+        let mut a = Observer::linked_to(&["b"]);
+        a.sample("b", probe(700));
+        let answered = LinkSample { skipped_bytes, data_bytes_sent: 9_000_000, ..probe(0) };
+        assert_eq!(a.sample("b", answered), None);
+        let later = LinkSample { data_bytes_sent: 9_000_000 + sent, ..probe(0) };
+        assert_eq!(a.sample("b", later), None, "the trial is not over");
+        a.wait(500);
+        assert_eq!(a.sample("b", later), failure);
+    }
 }
 
 #[test]
@@ -316,6 +378,20 @@ fn the_penalty_is_waived_until_the_awaited_peers_make_a_majority() {
     }
     a.sample("b", probe(700));
     assert_eq!(a.liveness.awaited().collect::<Vec<_>>(), [&id("c")]);
+}
+
+#[test]
+fn the_penalty_is_waived_until_the_awaited_peers_make_a_majority_of_the_site() {
+    let mut a = Observer::linked_to(&["b", "c", "d", "e", "f", "g", "h"]);
+    for peer in ["b", "c"] {
+        a.liveness.note_in_site(process(peer));
+    }
+    for peer in ["b", "c", "d"].repeat(2) {
+        a.flap(peer);
+    }
+    for (peer, is_waived) in [("d", false), ("b", true), ("c", false)] {
+        assert_eq!(a.liveness.end_flapping(a.now, |it| it == process(peer)), is_waived, "{peer}");
+    }
 }
 
 #[test]

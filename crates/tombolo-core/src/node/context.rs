@@ -95,6 +95,10 @@ impl<T: Tables> Context<T> {
         let to = peer.incarnation();
         let is_far = site != self.settings.site;
         self.links.add(now, peer, is_far);
+        if !is_far {
+            self.liveness.note_in_site(to);
+        }
+        self.liveness.set_in_other_site(to, is_far);
         self.spread_doubts();
         self.join.forget(to);
         let dropped = self.catalog.dropped();
@@ -123,6 +127,7 @@ impl<T: Tables> Context<T> {
     /// Passes measurements of links to the failure detector, and acts on its decisions.
     pub(super) fn on_links_sampled(&mut self, now: Millis, samples: &[(Incarnation, LinkSample)]) {
         let skipped = self.liveness.skipped_by_writers();
+        let unresponsive = self.liveness.unresponsive();
         for (peer, sample) in samples {
             if let Some(failure) = self.liveness.link_sampled(*peer, sample, now) {
                 self.effects.push(Effect::CloseLink { peer: *peer, failure });
@@ -130,6 +135,10 @@ impl<T: Tables> Context<T> {
         }
         if skipped != self.liveness.skipped_by_writers() {
             self.spread_doubts();
+        }
+        // Elections may skip an unresponsive peer, and must wait again for one that answers.
+        if unresponsive != self.liveness.unresponsive() {
+            self.wake_all();
         }
     }
 

@@ -8,6 +8,7 @@ use super::leadership::{Leadership, Surroundings};
 use super::merging::{MergingNode, Outbox, PeerMerges};
 use super::replication::{Replicated, Replication};
 use super::requests::{Requests, Witness};
+use super::unresponsive::skippable_peers;
 use crate::atomic::{Asking, Reply, RequestId};
 use crate::clock::Dot;
 use crate::id::{Incarnation, TableId};
@@ -28,6 +29,8 @@ pub(super) struct Leaders {
     last_request: u64,
     /// True if this node leads before those that are not preferred.
     is_preferred: bool,
+    /// True while this node executes nothing, because it has been suspended for long.
+    is_stalled: bool,
 }
 
 /// The leadership of one table, and this node's requests to its leader.
@@ -88,6 +91,11 @@ impl Leaders {
 
     pub(super) fn prefer(&mut self) {
         self.is_preferred = true;
+    }
+
+    /// Sets whether this node is stalled. Returns true if that has changed.
+    pub(super) fn set_stalled(&mut self, is_stalled: bool) -> bool {
+        core::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled
     }
 
     /// Notes that this node's work on a table is overdue, or is so no longer.
@@ -230,14 +238,15 @@ impl Leaders {
         })
     }
 
-    /// Returns true if this node waits for a merge, while another side serves the table.
-    pub(super) fn defers(&self, cx: &Context<impl Tables>) -> bool {
+    /// Returns true if this node waits for a merge, while another side serves the table. With
+    /// `in_site`, only the peers in this node's site count.
+    pub(super) fn defers(&self, cx: &Context<impl Tables>, in_site: bool) -> bool {
         self.tables.values().any(|Led { table, merges, .. }| {
             // A table that is created while the node runs opens a little later on some nodes. They
             // must not lose their majority for that moment.
             let is_new = cx.catalog[*table].is_late
                 && merges.merging().any(|peer| merges.awaits_first_merge(peer));
-            merges.defers() && !is_new
+            merges.deferred_to().any(|peer| !(in_site && cx.links.is_far(peer))) && !is_new
         })
     }
 
@@ -255,7 +264,7 @@ impl Leaders {
         concerned: &[TableId],
     ) {
         let standing = match self.is_preferred {
-            _ if cx.members.me().member.left => Standing::Leaving,
+            _ if cx.members.me().member.left || self.is_stalled => Standing::Leaving,
             true => Standing::Preferred,
             false => Standing::Ordinary,
         };
@@ -272,12 +281,17 @@ impl Leaders {
         }
     }
 
-    /// Returns true if the election of `table` waits for the first announcement of a peer.
-    pub(super) fn awaits_announcement(&self, cx: &Context<impl Tables>, table: TableId) -> bool {
+    /// Returns true if this node executes the requests of any table.
+    pub(super) fn serves_any(&self) -> bool {
+        self.tables.values().any(|led| led.leadership.serves())
+    }
+
+    /// Returns true if an election of `table` may be waiting for a peer, or follows a merge that is
+    /// under way.
+    pub(super) fn is_electing(&self, cx: &Context<impl Tables>, table: TableId) -> bool {
         let Some(led @ Led { leadership, .. }) = self.tables.get(&table) else { return false };
-        leadership.is_wanted()
-            && !leadership.following().lease
-            && led.side(cx).into_iter().any(|peer| !leadership.has_announced(peer))
+        led.merges.merging().next().is_some()
+            || leadership.is_wanted() && !leadership.following().lease && !led.side(cx).is_empty()
     }
 
     /// Returns true if only another event can give this part anything to do for a table.
@@ -288,15 +302,15 @@ impl Leaders {
         table: TableId,
     ) -> bool {
         let Led { leadership, requests, .. } = &self.tables[&table];
-        // Routes change when a peer is trusted again.
+        // Routes change when a peer is trusted again, or when an unresponsive one can be skipped.
         let trusts_all = || {
             let doubted = cx.liveness.flapping();
-            replication[table].peers().all(|peer| !doubted.contains(&peer))
+            let is_trusted = |peer| !doubted.contains(&peer) && !cx.liveness.is_unresponsive(peer);
+            replication[table].peers().all(is_trusted)
         };
         requests.is_empty()
             && leadership.former().is_none()
-            && self.merging_peers(table).next().is_none()
-            && !self.awaits_announcement(cx, table)
+            && !self.is_electing(cx, table)
             && (!leadership.is_wanted() || trusts_all())
     }
 }
@@ -432,11 +446,13 @@ impl Led {
         let doubted = &cx.liveness.flapping();
         let standing = if self.is_overdue { Standing::Leaving } else { standing };
         let standing = known.writable.then_some(standing);
-        if self.leadership.choose(&Surroundings { me: &cx.settings.id, standing, peers, doubted }) {
+        let skipped = &skippable_peers(cx, self.table, &self.leadership, peers);
+        let around = Surroundings { me: &cx.settings.id, standing, peers, doubted, skipped };
+        if self.leadership.choose(&around) {
             self.requests.reroute(now, self.leadership.following());
         }
         self.sync_after_leases(cx, now, peers);
-        self.settle_lease(cx, now, peers, doubted);
+        self.settle_lease(cx, now, peers, doubted, skipped);
         let following = self.leadership.following();
         if following.route.as_ref().is_some_and(|route| route.parent().is_none()) {
             self.requests.on_echo(now, following.serial, following.lease);
@@ -448,19 +464,6 @@ impl Led {
     /// The peers with which this node chooses a leader.
     fn side(&self, cx: &Context<impl Tables>) -> BTreeSet<Incarnation> {
         self.merges.merged().iter().copied().filter(|peer| !cx.is_far(self.table, *peer)).collect()
-    }
-
-    /// Returns true if the election goes on without `peer`, which is unresponsive and has never
-    /// taken part. For example, C is suspended when the first `INCR` in an `eventual` table makes A
-    /// and B elect a leader.
-    ///
-    /// The peer may be electing a leader too, and may find this node unresponsive. So only a peer
-    /// with a higher id than the leader's is skipped: two linked nodes then never both lead.
-    fn skips(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
-        let Some(route) = &self.leadership.following().route else { return false };
-        !self.leadership.has_announced(peer)
-            && cx.liveness.is_unresponsive(peer)
-            && cx.members.find(peer).is_some_and(|known| route.leader < known.member.id)
     }
 
     /// Takes up new peers, and moves the merging ones towards a common leader.
@@ -481,7 +484,11 @@ impl Led {
         // The table may be busy, so it is locked only for a merging peer.
         if self.merges.merging().next().is_some() {
             let is_open = cx.catalog[self.table].writable;
-            let side = self.side(cx);
+            // A merge does not wait for a follower that the election after it will skip.
+            let mut side = self.side(cx);
+            let electors = side.iter().copied().chain(self.merges.merging()).collect();
+            let skipped = skippable_peers(cx, self.table, &self.leadership, &electors);
+            side.retain(|peer| !skipped.contains(peer));
             let Led { table, merges, leadership, .. } = self;
             cx.catalog.with(*table, |table| {
                 let node = MergingNode { now, table, is_open, side: &side, replicated, leadership };
@@ -534,8 +541,9 @@ impl Led {
         now: Millis,
         peers: &BTreeSet<Incarnation>,
         doubted: &BTreeSet<Incarnation>,
+        skipped: &BTreeSet<Incarnation>,
     ) {
-        let electors = peers.iter().copied().filter(|peer| !self.skips(cx, *peer)).collect();
+        let electors = peers - skipped;
         let leadership = &mut self.leadership;
         leadership.keep_askers(|asker| cx.members.find(asker).is_some());
         let asking = |peer| cx.catalog.with(self.table, |table| table.asking(peer));

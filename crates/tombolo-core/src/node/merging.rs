@@ -149,9 +149,9 @@ impl PeerMerges {
             && !self.deferring.contains(&peer)
     }
 
-    /// Returns true if this node waits for its merge with a peer that serves meanwhile.
-    pub(super) fn defers(&self) -> bool {
-        self.merging.values().any(|it| it.is_deferred_to)
+    /// The peers that serve while this node waits for its merge with them.
+    pub(super) fn deferred_to(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.merging.iter().filter(|(_, it)| it.is_deferred_to).map(|(peer, _)| *peer)
     }
 
     /// Returns true if `peer` is merging, and waits for that merge.
@@ -302,6 +302,7 @@ impl MergingPeer {
         let is_ahead = || !node.reported(peer).includes(&table.seen());
         // The first message of a sync response is also a report of the peer's writes.
         let has_reported = node.replicated.is_synced_with(peer)
+            || node.replicated.has_cancelled(peer)
             || !matches!(table.checkpoint(peer), Checkpoint::Asked | Checkpoint::Closed);
         if is_larger {
             self.wait_ends.get_or_insert(node.now.plus(LARGER_SIDE_WAIT));

@@ -8,7 +8,7 @@ use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, insist};
-use crate::support::{Server, until, web, whole};
+use crate::support::{Server, cut, until, web, whole};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -117,4 +117,28 @@ fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
         fleet[follower].node.lacks_majority().is_some_and(|why| why.contains("strict tables"))
     });
     assert_eq!(passing(fleet.servers(), "majority").split(' ').count(), 2);
+}
+
+#[apply(simulated)]
+fn a_site_keeps_its_master_while_it_fetches_an_ordered_table_from_another_site() {
+    let start = |name, zone, join: Vec<String>| {
+        let builder = Node::builder().name(name).zone(zone).join(join).sync_rate(100_000);
+        Server::built(builder.failover_scope(FailoverScope::Site), Settings::default(), true)
+    };
+    let eu = start("n1", "eu", Vec::new());
+    let us = start("n2", "us", vec![eu.node.status().address]);
+    let servers = [eu, us];
+    whole(&servers);
+    let mut writer = servers[0].connect();
+    insist(&mut writer, "set before 1");
+    cut(&servers);
+    for key in 0..100 {
+        insist(&mut writer, &format!("set {key} {}", "x".repeat(5_000)));
+    }
+    servers.iter().for_each(|server| server.node.admin().heal());
+    let fetched = servers[1].node.raw_table("default").unwrap();
+    until("the site has fetched the table", || {
+        assert_eq!(passing(&servers, "master"), "n1 n2");
+        fetched.len() == 101
+    });
 }

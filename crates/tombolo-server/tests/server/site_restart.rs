@@ -102,6 +102,35 @@ fn a_restarted_site_is_no_majority_of_its_cluster() {
     until("the node has met its cluster", || fleet["n3"].node.lacks_majority().is_none());
 }
 
+/// To n1, the closed ports look the same as a firewall that rejects connections to running nodes.
+#[apply(simulated)]
+fn closed_ports_give_a_restarted_site_no_majority_of_its_cluster() {
+    let mut fleet = Fleet::new("n1@a n2@b n3@c");
+    insist(&mut fleet["n1"].connect(), CREATE_ZONAL);
+    fleet.until_whole();
+    fleet.stop("n1 n2 n3");
+    fleet.expect = Some(3);
+    fleet.begin_after = Some(BOOTSTRAP_TIMEOUT);
+    fleet.start("n1@a");
+    insist(&mut fleet.database("n1", 1), "set k v");
+    assert!(fleet["n1"].node.lacks_majority().is_some());
+    fleet.start("n2@b");
+    until("two of three are a majority", || fleet["n1"].node.lacks_majority().is_none());
+}
+
+#[apply(simulated)]
+fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
+    let dir = tempfile::tempdir().unwrap();
+    let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
+    let builder = builder.snapshot_every(Duration::from_secs(86_400));
+    let server = Server::built(builder, Settings::default(), false);
+    insist(&mut server.connect(), CREATE_ZONAL);
+    until("the tables have snapshots", || {
+        let saved = server.node.status().snapshots.unwrap().tables;
+        saved.contains_key("sessions") && saved.contains_key("default")
+    });
+}
+
 #[apply(simulated)]
 fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
     let dir = tempfile::tempdir().unwrap();

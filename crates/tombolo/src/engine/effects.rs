@@ -117,7 +117,11 @@ impl Engine {
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
-
+                        // A site can restart during a partition only from snapshots. So it must
+                        // have them even if its power fails before the first interval has passed.
+                        if !self.admission.local().profile.site().is_empty() {
+                            self.tables.save_soon(table.name());
+                        }
                         tracing::info!(table = table.name(), "the table accepts writes");
                     }
                 }

@@ -97,9 +97,10 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         engine.membership.check_unsure(&engine.driver);
         let awaits_peers = {
             let mut node = engine.driver.lock();
+            node.set_stalled(engine.mesh().has_stalled(steady()));
             // A reading from before a long wait for the lock would look like a jump of the clock.
             engine.handle_in(&mut node, Event::Tick { wall: wall() });
-            node.awaits_peers()
+            node.awaits_peers(steady())
         };
         // Writers that have waited since the last tick set their timeouts only now.
         let awaited = engine.tables.nudge_awaited();
@@ -111,7 +112,7 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
 
 /// Waits until there is something to do in a tick.
 async fn busy(engine: &Engine, monitor: &LinkMonitor) {
-    if monitor.has_waiting_writers() || engine.links.topics().has_waiters() {
+    if monitor.needs_tick() || engine.links.topics().has_waiters() {
         return;
     }
     tokio::select! {
@@ -163,16 +164,18 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
             });
             engine.mesh().flush_data(link);
         }
-        if !asking.contains(&link.incarnation) || !engine.links.make_room_for_piece(link) {
+        if !asking.contains(&link.incarnation) {
             continue;
         }
+        let Some(window) = engine.links.make_room_for_piece(link) else { continue };
         let mut node = engine.driver.lock();
         // Links and sync responses change together under this lock. Without the check, a piece for
         // a peer's new link could go to the link that it replaced.
         if !engine.mesh().has(link) {
             continue;
         }
-        match node.answer_some_of(link.incarnation, |table| link.data.has_room_for_piece(table)) {
+        let has_room = |table| link.data.has_room_for_piece(table);
+        match node.answer_some_of(link.incarnation, window, has_room) {
             Answer::Idle => continue,
             Answer::Walked => busy = true,
             Answer::Send(message) => {

@@ -4,6 +4,7 @@
 //! they asked. None of them takes a lock. Nothing here judges the peer: the engine turns the
 //! timestamps into a [`LinkSample`], and [`Liveness`](tombolo_core::Liveness) decides.
 
+use super::data_probes::LastReceived;
 use crate::clock::millis;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tombolo_core::{LinkSample, Millis, TICK};
@@ -42,6 +43,13 @@ impl LinkActivity {
         Millis(self.received.load(Relaxed))
     }
 
+    pub(super) fn last_received(&self) -> LastReceived {
+        LastReceived {
+            on_any_connection: self.received(),
+            on_data_connection: Millis(self.data_received.load(Relaxed)),
+        }
+    }
+
     pub(crate) fn note_received(&self, now: Millis) {
         self.received.store(now.0, Relaxed);
     }
@@ -68,6 +76,11 @@ impl LinkActivity {
             self.probe_sent.store(now.0, Relaxed);
         }
         is_due
+    }
+
+    /// Returns true if no byte has arrived since the latest probe.
+    pub(crate) fn has_unanswered_probe(&self) -> bool {
+        self.outstanding(&self.probe_sent).is_some()
     }
 
     /// Takes `paused` milliseconds, in which this process read nothing, out of the peer's silence.

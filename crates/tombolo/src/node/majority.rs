@@ -56,7 +56,7 @@ impl Node {
                        most nodes of its cluster since. If they are gone, restart it with --begin";
             return Some(why.to_owned());
         }
-        if engine.driver().lock_for(None).defers_to_other_side() {
+        if engine.driver().lock_for(None).defers_to_other_side(site.is_some()) {
             engine.membership().note_cut_off();
             return Some("this node is catching up with writes that it has missed".to_owned());
         }

@@ -9,6 +9,7 @@ pub(crate) mod presence;
 use crate::engine::parts::driver::Driver;
 use crate::engine::parts::links::Links;
 use crate::engine::parts::tables::Tables;
+use crate::engine::parts::tables::registry::Host;
 use crate::mesh::handshake::Local;
 use crate::mesh::profile::Profile;
 use down_history::DownHistory;
@@ -17,6 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::sync::Notify;
+use tombolo_core::Node;
 
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
@@ -46,7 +48,8 @@ pub(crate) struct Membership {
     past: Past,
     /// True until this node has met enough of its cluster to know all tables.
     is_unsure: AtomicBool,
-    /// True if this node has restarted its site from its snapshots, without its cluster.
+    /// True if this node has restarted its site from its snapshots, and has not met a majority of
+    /// its cluster since.
     has_restarted_site: AtomicBool,
     /// The profiles of this node and of the members that it has been linked with, by name.
     profiles: Mutex<BTreeMap<String, Profile>>,
@@ -144,8 +147,25 @@ impl Membership {
     /// Returns true if this node has restarted its site, and has not met a majority of its cluster
     /// since. Its list of members may then lack nodes that run: for example, the snapshot of the
     /// node that was stopped last says that all others have left.
+    ///
+    /// Closed ports do not end this doubt, because a firewall may be rejecting the connections.
     pub(crate) fn may_lack_members(&self, driver: &Driver) -> bool {
-        self.has_restarted_site.load(Relaxed) && self.check_unsure(driver)
+        if !self.has_restarted_site.load(Relaxed) {
+            return false;
+        }
+        let has_majority = self.is_linked_with_most(&driver.lock_for(None));
+        if !has_majority || self.check_unsure(driver) {
+            return true;
+        }
+        self.has_restarted_site.store(false, Relaxed);
+        false
+    }
+
+    /// Returns true if this node and its linked peers are more than half of the members, and of the
+    /// nodes that the settings expect.
+    fn is_linked_with_most(&self, node: &Node<Host>) -> bool {
+        let all = self.expected.least.max(1 + node.members().awaited().len());
+        2 * (1 + node.liveness().linked().count()) > all
     }
 
     /// Returns true while the cluster may have tables that this node has not heard of. That ends
@@ -155,8 +175,7 @@ impl Membership {
             return false;
         }
         let node = driver.lock();
-        let all = self.expected.least.max(1 + node.members().awaited().len());
-        let has_majority = 2 * (1 + node.liveness().linked().count()) > all;
+        let has_majority = self.is_linked_with_most(&node);
         let has_all = self.past == Past::Outdated && !node.may_miss_nodes();
         let is_unsure = !has_majority && !has_all
             || node.table_views().iter().any(|view| !view.missing.is_empty());
