@@ -10,7 +10,8 @@ pub enum Standing {
     Preferred,
     /// The standing of a node that has announced nothing else.
     Ordinary,
-    /// The node has said goodbye, or its work is overdue. It leads only while no other can.
+    /// The node has said goodbye, is stalled, or its work is overdue. It leads only while no other
+    /// can.
     Leaving,
 }
 

@@ -35,8 +35,10 @@ pub enum Scene {
     Burst,
     /// A subscriber adds channels while a follower is frozen, or another site is far away.
     Subscribe,
-    /// Tables elect their first leader while a follower is frozen.
+    /// Tables elect their first leader while an idle node is frozen.
     FirstElection,
+    /// The leader stops, is killed or returns while a follower is frozen.
+    LeaderChanges,
 }
 
 /// The course that a run takes.
@@ -136,7 +138,7 @@ impl Plan {
             Scene::NodeReturns | Scene::SidesMerge => percent(25),
             Scene::Subscribe => percent(50),
             Scene::SiteRestarts | Scene::Burst => true,
-            Scene::FirstElection => false,
+            Scene::FirstElection | Scene::LeaderChanges => false,
         };
         let restarts = scene == Scene::SiteRestarts;
         let nodes = if restarts { one_of([3, 3, 6]) } else { one_of([3, 3, 3, 4, 5]) };

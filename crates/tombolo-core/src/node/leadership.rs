@@ -30,6 +30,8 @@ pub(super) struct Surroundings<'a> {
     pub(super) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(super) doubted: &'a BTreeSet<Incarnation>,
+    /// The unresponsive peers that the election skips. No route leads through them.
+    pub(super) skipped: &'a BTreeSet<Incarnation>,
 }
 
 /// The leadership of one table, as this node knows it.
@@ -118,12 +120,6 @@ impl Leadership {
     /// Returns true if the linked peer said that its copy is open.
     pub(super) fn is_ready(&self, peer: Incarnation) -> bool {
         self.ready.contains(&peer)
-    }
-
-    /// Returns true if the linked peer has made an announcement, so that it takes part in the
-    /// election.
-    pub(super) fn has_announced(&self, peer: Incarnation) -> bool {
-        self.heard.contains_key(&peer)
     }
 
     /// Returns true if the linked peer has announced that it leads.
@@ -223,7 +219,8 @@ impl Leadership {
             let says = self.heard.get(node).filter(|_| around.peers.contains(node));
             says.is_some_and(|it| !it.following.route.as_ref().is_some_and(|its| its.agrees(offer)))
         };
-        if offer.path.contains(&me) || offer.path.iter().any(is_outdated) {
+        let is_unusable = |node| around.skipped.contains(node) || is_outdated(node);
+        if offer.path.contains(&me) || offer.path.iter().any(is_unusable) {
             return None;
         }
         let link = if around.doubted.contains(&peer) { DOUBTED_COST } else { 1 };
@@ -233,7 +230,8 @@ impl Leadership {
         Some(route)
     }
 
-    fn route_of(&self, peer: Incarnation) -> Option<&Route> {
+    /// The route that the linked peer has announced last.
+    pub(super) fn route_of(&self, peer: Incarnation) -> Option<&Route> {
         self.heard.get(&peer)?.following.route.as_ref()
     }
 

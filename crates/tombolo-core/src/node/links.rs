@@ -120,6 +120,11 @@ impl Links {
 
     /// Returns true if the last link was lost less than `span` milliseconds ago.
     pub(super) fn were_lost_within(&self, now: Millis, span: u64) -> bool {
-        self.up.is_empty() && self.last_loss.is_some_and(|lost| now.since(lost) < span)
+        self.up.is_empty() && self.has_lost_any_within(now, span)
+    }
+
+    /// Returns true if any link was lost less than `span` milliseconds ago.
+    pub(super) fn has_lost_any_within(&self, now: Millis, span: u64) -> bool {
+        self.last_loss.is_some_and(|lost| now.since(lost) < span)
     }
 }

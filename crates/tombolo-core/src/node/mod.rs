@@ -30,6 +30,7 @@ mod reports;
 mod requests;
 
 mod replication;
+mod unresponsive;
 
 // The parts that follow the replication, or start and stop it.
 mod gossip;
@@ -47,6 +48,6 @@ mod machine;
 pub use event::{Effect, Event, Met, Notice};
 pub use host::{NewTable, Tables};
 pub use machine::Node;
-pub use replication::Answer;
+pub use replication::{Answer, SyncWindow};
 pub use settings::{BeginRule, Settings};
 pub use view::{HeldView, LinkView, Shortage, TableView, Unready, Unshared};

@@ -254,7 +254,7 @@ fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
         let effects = receives(&mut node, &other, declaration());
         merges(&mut node, &other, effects);
         node.collect_leases(NOW, table());
-        assert!(node.awaits_peers(), "the driver must probe the peer");
+        assert!(node.awaits_peers(NOW), "the driver must probe the peer");
         let mut leads_with = |probe_age| {
             let sample = LinkSample { probe_age, ..LinkSample::default() };
             node.handle(NOW, Event::LinksSampled(vec![(other.incarnation(), sample)]));
@@ -263,6 +263,23 @@ fn a_first_election_skips_an_unresponsive_peer_only_if_its_id_is_higher() {
         };
         assert_eq!([0, 700, 0].map(&mut leads_with), [false, is_skipped, false]);
     }
+}
+
+/// The stalled node would execute nothing, and so stop the clients of its peer.
+#[test]
+fn a_stalled_node_lets_a_peer_with_a_higher_id_lead() {
+    let leader = named("z");
+    let mut node = begun();
+    node.set_stalled(true);
+    links_leader(&mut node, &leader);
+    let effects = asks(&mut node);
+    assert!(asked(echoes(&mut node, &leader, effects), &leader).is_some());
+    node.set_stalled(false);
+    let takes_over = |body| match body {
+        AtomicMessage::Following(it) => it.route.is_some_and(|route| route.leader == me()),
+        _ => false,
+    };
+    assert!(bodies(tick(&mut node, NOW.0), &leader).into_iter().any(takes_over));
 }
 
 /// The later attempt may have told the asker that nothing was done.

@@ -10,6 +10,7 @@
 //! | `sites COUNT` | puts the nodes into sites by turns, before any starts |
 //! | `expected COUNT` | sets `expect` for nodes that start later |
 //! | `proxied` | lets a proxy accept the dials of starting nodes to sites that are cut off |
+//! | `separate-pieces` | moves the pieces of syncs from the lane `messages` to the lane `pieces` |
 //! | `leftovers BYTES` | sets the memory of waiting leftovers for nodes that start later |
 //! | `one-step BYTES` | sets the difference that later nodes apply in one step; at first none |
 //! | `start N…`, `start all` | starts nodes, each of which creates the table |
@@ -31,6 +32,7 @@
 //! | `cut A B`, `cut-way A B`, `heal A B` | cuts the network, or one direction of it; repairs it |
 //! | `reject A B` | cuts the network with a firewall that resets connections |
 //! | `hold A B LANE MS` | blocks a lane (`messages`, `ops`, `control`) for some milliseconds |
+//! | `stall A B MS` | blocks all lanes between A and B; each finds the other unresponsive |
 //! | `overflow A B` | drops the ops that A has queued for B, and queues no more |
 //! | `clock N MS` | sets the clock of N ahead, by no more than clocks may differ |
 //! | `wrong N MS` | sets the clock of N further ahead, beyond what clocks may differ |
@@ -85,7 +87,7 @@ mod database;
 mod see;
 
 use crate::config::Config;
-use crate::network::{Channel, Lane};
+use crate::network::{Channel, LANES, Lane};
 use crate::rng::Rng;
 use crate::tables::WantedWrite;
 use crate::violation::{Checked, Invariant, Violation};
@@ -129,6 +131,7 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         "declare" => world.config.tables[0] = declaration(&words[1..]),
         "sites" => world.config.sites = number(1),
         "expected" => world.config.expect = Some(number(1)),
+        "separate-pieces" => world.config.separate_pieces = true,
         "proxied" => world.config.proxied = true,
         "leftovers" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
@@ -238,6 +241,10 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             world.close_end(process, peer);
             world.close_end(peer, process);
         }
+        "stall" => {
+            let peer = peer();
+            stall(world, process, peer, count(words[3]));
+        }
         "deliver" | "hold" => {
             let channel = Channel { from: process, to: peer(), lane: lane(words[3]) };
             on_channel(world, channel, words);
@@ -270,6 +277,17 @@ fn on_channel(world: &mut World, channel: Channel, words: &[&str]) {
     }
 }
 
+/// Blocks a link in both directions for `millis`, without closing it.
+fn stall(world: &mut World, one: usize, other: usize, millis: u64) {
+    for (from, to) in [(one, other), (other, one)] {
+        for lane in LANES {
+            let queue = world.network.queue_mut(Channel { from, to, lane });
+            queue.expect("the nodes are linked").held_until = world.now + millis;
+        }
+        world.set_silent(to, from, true);
+    }
+}
+
 fn count(word: &str) -> u64 {
     word.parse().expect("a number")
 }
@@ -283,6 +301,7 @@ fn lane(word: &str) -> Lane {
         "messages" => Lane::Messages,
         "ops" => Lane::Ops,
         "control" => Lane::Control,
+        "pieces" => Lane::Pieces,
         other => panic!("{other} is no lane"),
     }
 }

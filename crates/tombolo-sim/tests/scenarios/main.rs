@@ -21,6 +21,7 @@ mod renewals;
 mod sites;
 mod streams;
 mod torn_streams;
+mod unresponsive;
 
 use tombolo_sim::play;
 

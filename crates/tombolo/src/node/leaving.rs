@@ -1,6 +1,7 @@
 //! The end of a node.
 
 use super::{Node, only_copy};
+use crate::clock::steady;
 use crate::model::error::StopReason;
 use crate::table::taking::is_putting_back;
 use std::time::Duration;
@@ -22,7 +23,8 @@ impl Node {
     ///
     /// A voter of strict tables first hands its vote and its lead over, in 5 s at most. Then
     /// leaving takes two seconds at most, or 17 s if the node has writes that no other node has, or
-    /// published messages that have not arrived. That can happen right after a split. Before that,
+    /// published messages that have not arrived. That can happen right after a split. A leader also
+    /// keeps leading, within those 17 s, until its link to a suspended peer has ended. Before that,
     /// it waits for at most 15 s until the values of dropped pops are back. Pops that have not
     /// returned yet count as dropped. They fail with
     /// [`WriteError::Stopped`](crate::WriteError::Stopped), and so do later ones.
@@ -69,6 +71,7 @@ impl Node {
         if self.flush_while(left, || engine.links().topics().is_delivering()).await {
             tracing::warn!("this node leaves before its published messages have arrived");
         }
+        self.lead_until_peers_answer(HAND_OVER.saturating_sub(begun.elapsed())).await;
         let linked = engine.mesh().links();
         engine.say_goodbye();
         // A request that this node took along would be uncertain.
@@ -82,6 +85,19 @@ impl Node {
         if let Some(snapshots) = &self.snapshots {
             let _ = timer::timeout(HAND_OVER, self.handle.strict.ended()).await;
             snapshots.finish(engine).await;
+        }
+    }
+
+    /// Keeps leading until each peer has answered or its link has ended, for at most `limit`.
+    ///
+    /// The next election may need every peer. For example, A leaves while B is suspended. C alone
+    /// is no majority without B, so its clients would wait until the link to B has timed out.
+    async fn lead_until_peers_answer(&self, limit: Duration) {
+        let engine = self.engine();
+        let leads = engine.driver().lock().leads_any_table();
+        if leads {
+            let since = steady();
+            self.flush_while(limit, || engine.probe_peers_unseen_since(since)).await;
         }
     }
 

@@ -10,6 +10,9 @@ use crate::node::view::Unready;
 use crate::time::Millis;
 use alloc::vec::Vec;
 
+/// Milliseconds for which a node probes its other peers after it has lost a link.
+const PROBE_AFTER_LINK_LOSS: u64 = 500;
+
 impl<T: Tables> Node<T> {
     /// Lists the reasons why the node does not serve clients; empty if the node is ready.
     ///
@@ -47,15 +50,18 @@ impl<T: Tables> Node<T> {
         obstacles
     }
 
-    /// Returns true if a table of a node that has joined is not open yet, or is electing its first
-    /// leader. The driver must then probe the peers, because neither step waits for a peer that is
-    /// [unresponsive](crate::PeerState::Unresponsive).
-    pub fn awaits_peers(&self) -> bool {
+    /// Returns true if a table of a node that has joined is not open yet, or may be electing a
+    /// leader. The driver must then probe the peers, because both steps can go on without a peer
+    /// that is [unresponsive](crate::PeerState::Unresponsive).
+    pub fn awaits_peers(&self, now: Millis) -> bool {
         let is_waiting = |id: &TableId| {
             self.cx.catalog.get(*id).is_some_and(|it| !it.writable)
-                || self.leaders.awaits_announcement(&self.cx, *id)
+                || self.leaders.is_electing(&self.cx, *id)
         };
-        self.cx.join.has_joined() && self.cx.attention.awake().iter().any(is_waiting)
+        // If the leader's link has ended, the stale route of a suspended peer may replace it.
+        let has_lost_link = self.cx.links.has_lost_any_within(now, PROBE_AFTER_LINK_LOSS);
+        self.cx.join.has_joined()
+            && (has_lost_link || self.cx.attention.awake().iter().any(is_waiting))
     }
 
     /// Joins if that is allowed, and sends the new join state to the peers.

@@ -64,6 +64,16 @@ impl<T: Tables> Node<T> {
         self.lead_anew(now)
     }
 
+    /// Makes this node lead only while no other can, or ends that. The next event applies it.
+    ///
+    /// After a long pause the driver executes no request until all former peers have answered. If
+    /// one of them has died, that takes a silence timeout, for which another node should lead.
+    pub fn set_stalled(&mut self, is_stalled: bool) {
+        if self.leaders.set_stalled(is_stalled) {
+            self.cx.wake_all();
+        }
+    }
+
     /// Updates the leadership of all tables, and returns the effects. After a merge, the leader of
     /// one island must not lead both, even briefly, before it holds the leases of the other.
     fn lead_anew(&mut self, now: Millis) -> Vec<Effect> {
@@ -126,6 +136,11 @@ impl<T: Tables> Node<T> {
         }
         self.cx.join.give_up(name);
         Ok(self.cx.effects.take())
+    }
+
+    /// Returns true if this node executes the requests of any table.
+    pub fn leads_any_table(&self) -> bool {
+        self.leaders.serves_any()
     }
 
     /// Announces that this node leaves: the peers stop waiting for it, and do not count it as down.

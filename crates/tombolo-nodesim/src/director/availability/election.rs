@@ -1,11 +1,12 @@
-//! Tables elect their first leader while an idle follower is frozen.
+//! Tables elect a leader while an idle node is frozen.
 //!
 //! A new table has no leader yet, and an eventual table has none before its first atomic operation.
 //! Suppose that n3 is frozen, and a client of n2 then sends the first `INCR`. That command needs
 //! only n2 and the future leader n1, so it must not wait until the links to n3 time out.
+//! The same holds if n1 ends or returns, so that a table elects another leader.
 
 use super::super::seconds;
-use super::{EVENTUAL, ORDERED, SceneRun, ZONAL, any_of, must_ask};
+use super::{EVENTUAL, ORDERED, SceneRun, ZONAL, any_of, must_ask, probe_writes};
 use crate::story::see;
 use crate::verdict::{Action, Sight};
 use crate::work::probes::{Probes, check_wait};
@@ -21,8 +22,7 @@ impl SceneRun {
         self.create_table("unused", EVENTUAL.1).await;
         sleep(chance::millis(2_000..8_000)).await;
         let mut healthy = cluster.members();
-        // The first node will lead, and a client may wait for a leader that fails.
-        let follower = healthy.remove(chance::within(1..healthy.len() as u64) as usize);
+        let follower = healthy.remove(chance::within(0..healthy.len() as u64) as usize);
         if !self.is_control {
             self.director.strike(Action::Freeze, follower).await;
         }
@@ -41,6 +41,42 @@ impl SceneRun {
         healthy.iter().for_each(|node| probes.start(node, table, &["INCR count"]));
         // The follower wakes before or after its links have timed out.
         sleep(one_of([seconds(0), seconds(1), seconds(5)])).await;
+        self.heal().await;
+        probes.stop().await;
+        see(Sight::ElectionJudged);
+    }
+
+    pub(super) async fn leader_changes(&mut self) {
+        let cluster = self.director.cluster;
+        let tables = self.create_tables(&[ORDERED, one_of([EVENTUAL, ZONAL])]).await;
+        let mut healthy = cluster.members();
+        let leader = healthy.remove(0);
+        let action = one_of([Action::Stop, Action::Kill]);
+        let returns = percent(40);
+        // If the leader is killed, the last of three nodes is no majority without the second one.
+        // If the leader returns, the second node leads until then.
+        let needs_second = returns || action == Action::Kill && healthy.len() == 2;
+        let places = u64::from(needs_second)..healthy.len() as u64;
+        let follower = healthy.remove(chance::within(places) as usize);
+        if returns {
+            self.director.strike(action, leader).await;
+        }
+        sleep(chance::millis(3_000..8_000)).await;
+        let mut probes = Probes::new(cluster);
+        probe_writes(&mut probes, &healthy, &tables);
+        sleep(chance::millis(500..1_500)).await;
+        let outage = self.director.faults.pop();
+        if !self.is_control {
+            self.director.strike(Action::Freeze, follower).await;
+        }
+        sleep(chance::millis(0..one_of([10, 1_000]))).await;
+        if let Some(outage) = outage {
+            self.director.mend(outage).await;
+        } else {
+            self.director.strike(action, leader).await;
+        }
+        // The follower wakes before or after its links have timed out.
+        sleep(one_of([seconds(1), seconds(2), seconds(5)])).await;
         self.heal().await;
         probes.stop().await;
         see(Sight::ElectionJudged);

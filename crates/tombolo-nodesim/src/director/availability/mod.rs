@@ -7,9 +7,9 @@
 //! Each scene has a *control*, which lacks the cause of the wait: for example, its links are wide.
 //! If a scene fails and its controls pass, the failure is due to that cause, and not to the scene.
 //!
-//! The rates must be fair to the nodes. A sync keeps at least two chunks of 32 KiB in flight on a
-//! link, and a message may wait behind those bytes in each direction. At 400 KB/s a round trip then
-//! takes 0.3 s. At 100 KB/s an election would exceed the limit of 2 s without any bug.
+//! The rates must be fair to the nodes. A sync keeps at least two values in flight on a link, and a
+//! message may wait behind those bytes in each direction. With values of 20 KB, a round trip takes
+//! 0.2 s at 400 KB/s. At 100 KB/s an election would exceed the limit of 2 s without any bug.
 
 mod burst;
 mod election;
@@ -78,6 +78,7 @@ pub(super) async fn direct(director: Director, scene: Scene, is_control: bool) {
         Scene::Burst => run.burst().await,
         Scene::Subscribe => run.subscribe().await,
         Scene::FirstElection => run.first_election().await,
+        Scene::LeaderChanges => run.leader_changes().await,
     }
     run.director.judge_end().await;
 }
