@@ -83,6 +83,8 @@ pub struct Config {
     pub damaged_disks: bool,
     /// Enables bit flips in packets between two nodes.
     pub flipped_bits: bool,
+    /// Lets ops and messages overtake the pieces of syncs, as they do on a congested link.
+    pub separate_pieces: bool,
     /// Enables programs that declare a table differently from others.
     pub disagree: bool,
     /// Enables drops of tables.
@@ -142,6 +144,7 @@ impl Config {
             // No record, a few records, or all.
             one_step_bytes: [0, 600, 600, 1 << 20][rng.clone().below(4)],
             shipped_walks: rng.chance(8),
+            separate_pieces: rng.clone().below(1_000).is_multiple_of(2),
             database: false,
             streams: false,
             calm: false,
@@ -274,6 +277,7 @@ impl Config {
             snapshots: false,
             damaged_disks: false,
             flipped_bits: false,
+            separate_pieces: false,
             disagree: false,
             dropping: true,
             shipped_walks: false,

@@ -70,8 +70,7 @@ impl World {
     }
 
     fn take(&mut self, channel: Channel) -> Option<Rc<[u8]>> {
-        // Ops never overtake a message that was sent before them.
-        if channel.lane == Lane::Ops && self.network.waits_for_message(channel) {
+        if self.network.waits_for_message(channel) {
             return None;
         }
         self.network.up(channel.to, channel.from)?;

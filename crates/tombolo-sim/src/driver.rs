@@ -201,7 +201,10 @@ impl World {
         }
         let mut bytes = Vec::new();
         tombolo_wire::packet(&mut bytes, |out| tombolo_wire::encode_message(out, message));
-        let lane = Lane::of(message);
+        let lane = match Lane::of(message) {
+            Lane::Pieces if !self.config.separate_pieces => Lane::Messages,
+            lane => lane,
+        };
         // Like ops, atomic requests and replies are dropped after a queue overflow. The node
         // retries.
         if message.goes_with_ops() && self.is_suspended(process, peer) {

@@ -130,7 +130,8 @@ impl World {
     /// Blocks a lane to a random peer for a while.
     pub(crate) fn some_delay(&mut self, process: usize) {
         let Some(peer) = self.rng.pick(&self.network.peers(process)) else { return };
-        let lane = LANES[self.rng.below(3)];
+        // The lane for pieces is the last one.
+        let lane = LANES[self.rng.below(LANES.len() - usize::from(!self.config.separate_pieces))];
         let until = self.now + self.rng.below(60) as u64;
         let channel = Channel { from: process, to: peer, lane };
         if let Some(queue) = self.network.queue_mut(channel) {

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use tombolo_core::Message;
+use tombolo_core::{Message, SyncBody};
 
 /// A lane of a link.
 ///
-/// The lanes for messages and ops share a connection, on which messages are sent first. So a
-/// message may overtake ops, but ops never overtake a message. The control lane has its own
-/// connection, unordered relative to the others.
+/// The lanes for messages, ops and pieces share a connection, on which messages are sent first. So
+/// a message may overtake ops and pieces, but nothing overtakes a message. Ops and pieces overtake
+/// each other. The control lane has its own connection, unordered relative to the others.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Lane {
     /// The lane for declarations, attachments, acknowledgements and syncs, which are never dropped.
@@ -18,10 +18,13 @@ pub enum Lane {
     Ops = 1,
     /// The lane for member lists and reports.
     Control = 2,
+    /// The lane for the chunks and the end of a sync response. Unless a schedule has
+    /// `Config::separate_pieces`, they keep their place among the messages instead.
+    Pieces = 3,
 }
 
 /// All lanes.
-pub const LANES: [Lane; 3] = [Lane::Messages, Lane::Ops, Lane::Control];
+pub const LANES: [Lane; 4] = [Lane::Messages, Lane::Ops, Lane::Control, Lane::Pieces];
 
 impl Lane {
     /// Returns the lane of a message.
@@ -29,9 +32,10 @@ impl Lane {
         match message {
             Message::Members(_)
             | Message::Report { .. }
-            | Message::Sync { body: tombolo_core::SyncBody::Offer, .. }
+            | Message::Sync { body: SyncBody::Offer, .. }
             | Message::AskClock { .. }
             | Message::Clock { .. } => Lane::Control,
+            Message::Sync { body: SyncBody::Chunk(_) | SyncBody::Done(_), .. } => Lane::Pieces,
             // Requests for atomic operations keep their place among the ops.
             message if message.goes_with_ops() => Lane::Ops,
             _ => Lane::Messages,
@@ -67,7 +71,7 @@ pub struct Link {
     /// State of each end: true while it is open.
     pub up: [bool; 2],
     /// The queues by direction (0 is from the lower index) and lane.
-    pub queues: [[Queue; 3]; 2],
+    pub queues: [[Queue; 4]; 2],
     /// For each direction: true from an overflow of the op queue until the queue has drained.
     pub suspended: [bool; 2],
     /// For each end: true while its writers do not wait for the other end, which is silent.
@@ -202,8 +206,8 @@ impl Network {
                 for lane in LANES {
                     let queue = &lanes[lane as usize];
                     let channel = Channel { from, to, lane };
-                    let waits = lane == Lane::Ops && self.waits_for_message(channel);
-                    if !queue.packets.is_empty() && queue.held_until <= now && !waits {
+                    let is_due = !queue.packets.is_empty() && queue.held_until <= now;
+                    if is_due && !self.waits_for_message(channel) {
                         ready.push(channel);
                     }
                 }
@@ -211,13 +215,16 @@ impl Network {
         }
     }
 
-    /// Tests if the next ops of a channel were queued after a message that has not arrived.
+    /// Tests if the next frame of a channel has to wait for an earlier message.
     pub fn waits_for_message(&self, channel: Channel) -> bool {
+        if !matches!(channel.lane, Lane::Ops | Lane::Pieces) {
+            return false;
+        }
         self.link(channel.from, channel.to).is_some_and(|link| {
             let lanes = &link.queues[link.side(channel.from)];
             let message = lanes[Lane::Messages as usize].packets.front();
-            let op = lanes[Lane::Ops as usize].packets.front();
-            message.zip(op).is_some_and(|(message, op)| message.order < op.order)
+            let next = lanes[channel.lane as usize].packets.front();
+            message.zip(next).is_some_and(|(message, next)| message.order < next.order)
         })
     }
 

@@ -308,3 +308,16 @@ fn a_report_that_overtakes_a_response_makes_no_delete_stable() {
          expect 0 a -",
     );
 }
+
+#[test]
+fn a_delete_that_overtakes_the_piece_with_its_value_stays_in_force() {
+    scenario(
+        2,
+        "separate-pieces \n start all \n wait 60 \n link all \n wait 60
+         cut 0 1 \n unlink 0 1 \n put 0 gone old \n put 0 kept old
+         heal 0 1 \n link 0 1 \n hold 0 1 pieces 50 \n rest
+         del 0 gone \n put 0 new value \n wait 30
+         expect 1 new value \n expect 1 kept -
+         wait 200 \n expect 1 kept old \n expect 1 gone - \n whole",
+    );
+}
