@@ -205,6 +205,9 @@ pub enum SyncBody {
     /// Rule 18: the sender holds records that another node has reclaimed. The receiver should
     /// ask for a sync.
     Offer,
+    /// Rule 4f: the requester gets the same writes from another peer. The responder stops sending
+    /// the response of this session.
+    Cancel,
     /// Rule 19: the sender cannot merge the receiver's table, and holds its own apart from it. The
     /// receiver must do the same, until the sender attaches again.
     Full {

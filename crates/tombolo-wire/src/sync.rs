@@ -21,6 +21,7 @@ const DONE: u8 = 4;
 const ASK_MORE: u8 = 5;
 const OFFER: u8 = 6;
 const FULL: u8 = 7;
+const CANCEL: u8 = 8;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -55,6 +56,7 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             write_chunk(out, chunk);
         }
         SyncBody::Offer => out.push(OFFER),
+        SyncBody::Cancel => out.push(CANCEL),
         SyncBody::Full { missing } => {
             out.push(FULL);
             write::u64(out, *missing);
@@ -105,6 +107,7 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
             read_chunk(reader, reclaimed).map(SyncBody::Chunk)
         }
         OFFER => Ok(SyncBody::Offer),
+        CANCEL => Ok(SyncBody::Cancel),
         FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
         DONE => read_end(reader.rename("sync done")).map(SyncBody::Done),
         other => Err(reader.unknown("step", other)),

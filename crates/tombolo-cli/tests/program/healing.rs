@@ -219,6 +219,37 @@ fn data_that_cannot_fit_stays_apart_with_an_alarm_and_merges_once_there_is_room(
 }
 
 #[test]
+fn of_two_tables_that_do_not_fit_together_one_merges_completely() {
+    let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
+    let count = 33 * PERCENT;
+    let on_database = |node: &Node, database: &str| {
+        let mut client = connect(node);
+        client.pipeline(&[vec!["SELECT", database]]).unwrap();
+        client
+    };
+    let size = |node: &Node, database| on_database(node, database).pipeline(&[vec!["DBSIZE"]]);
+    for node in &nodes {
+        on_database(node, "1").pipeline(&[vec!["SET", "k", "v"], vec!["DEL", "k"]]).unwrap();
+    }
+    wait_until_whole(&nodes);
+    split(&nodes);
+    let value = "x".repeat(VALUE);
+    let sides = [(0, "0", count), (0, "1", count), (2, "2", 50 * PERCENT)];
+    for (node, database, keys) in sides {
+        let mut client = on_database(&nodes[node], database);
+        for key in 0..keys {
+            client.pipeline(&[vec!["SET", &key.to_string(), &value]]).unwrap();
+        }
+    }
+    heal(&nodes);
+    let sizes = wait_for("one table is complete", || {
+        let sizes = ["0", "1"].map(|database| size(&nodes[2], database).unwrap().remove(0));
+        sizes.contains(&Reply::Integer(count as i64)).then_some(sizes)
+    });
+    assert!(sizes.contains(&Reply::Integer(0)), "{sizes:?}");
+}
+
+#[test]
 fn a_full_node_takes_hashes_whose_fields_were_all_replaced() {
     let nodes = trio(&["--drills", "--max-memory", &LIMIT.to_string()]);
     // Each is one page. Its old and its new fields together would be a tree.

@@ -79,6 +79,7 @@ impl fmt::Display for SyncBody {
                 write!(f, "chunk of {} keys with {entries} records", chunk.keys.len())
             }
             SyncBody::Full { missing } => write!(f, "I lack {missing} bytes to merge"),
+            SyncBody::Cancel => f.write_str("stop the response"),
             SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
             SyncBody::Done(SyncEnd { live, removed_ahead, .. }) => {
                 let ahead: u64 = removed_ahead.values().map(|dots| dots.len()).sum();

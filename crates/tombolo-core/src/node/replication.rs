@@ -1,5 +1,6 @@
 //! The peers that replicate each table, the syncs with them (rule 4), and the reports to them.
 
+mod duplicates;
 mod first;
 mod room;
 mod sites;
@@ -16,7 +17,7 @@ use super::reports::Reports;
 use super::settings::Settings;
 use crate::clock::VersionVector;
 use crate::id::{Incarnation, TableId};
-use crate::message::{Message, SyncBody};
+use crate::message::{Chunk, ChunkKey, Message, SyncBody};
 use crate::sync::{Aim, Answered, Finished};
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -35,17 +36,47 @@ pub enum Answer {
     Send(Message),
 }
 
+/// The state of a link's flow control, which limits the chunks that are on their way to a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SyncWindow {
+    /// True if only small responses may take a step.
+    ///
+    /// Suppose that the sync of `cache` keeps the window full, while the new leader of `locks`
+    /// fetches three keys. If that response waited for the window too, each step of its scan would
+    /// wait for one chunk of `cache`, and so would the clients of `locks`.
+    pub is_full: bool,
+    /// The size in bytes at which a chunk takes no further key.
+    pub chunk_bytes: usize,
+}
+
+impl SyncWindow {
+    /// The window of a link without flow control.
+    pub const UNLIMITED: SyncWindow = SyncWindow { is_full: false, chunk_bytes: usize::MAX };
+}
+
+/// A response counts as small until its chunks have had this many bytes.
+const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
+
+/// Estimate of the bytes of an executed request in a chunk.
+const EXECUTED_REQUEST_BYTES: usize = 32;
+
 /// The replication of all tables.
 #[derive(Default, Debug)]
 pub(super) struct Replication {
     tables: BTreeMap<TableId, Replicated>,
     /// The responses that are being sent.
     answering: BTreeSet<(Incarnation, TableId)>,
+    /// The small responses, each with the bytes that it has sent.
+    ///
+    /// Invariant: each is in `answering`, and has sent less than [`SMALL_RESPONSE_BYTES`].
+    small_responses: BTreeMap<(Incarnation, TableId), usize>,
     /// For each peer, the order in which its responses are worked on.
     answer_turns: BTreeMap<Incarnation, SyncTurns>,
     /// The responses that have arrived, and whose end is being applied.
     finishing: BTreeSet<(Incarnation, TableId)>,
     finish_turns: SyncTurns,
+    /// The bytes that each running join is expected to add to its table (rule 19).
+    reserved: BTreeMap<(Incarnation, TableId), u64>,
     /// The tables that have the content of a snapshot, and were not synced yet.
     restored: BTreeSet<TableId>,
     /// True if any table came from a snapshot.
@@ -61,6 +92,8 @@ pub(super) struct Replicated {
     /// The peers that were met while this copy was open.
     met_open: BTreeSet<Incarnation>,
     admitted: BTreeMap<Incarnation, Admission>,
+    /// The peers whose first sync was cancelled, each with the peer that sends the same writes.
+    sources: BTreeMap<Incarnation, Incarnation>,
     filling: Filling,
     reports: Reports,
     /// The peers that have seen the same writes and yet have another fingerprint. For each, the
@@ -222,7 +255,9 @@ impl Replication {
     pub(super) fn remove(&mut self, id: TableId) {
         self.tables.remove(&id);
         self.restored.remove(&id);
+        self.reserved.retain(|(_, table), _| *table != id);
         self.answering.retain(|(_, table)| *table != id);
+        self.small_responses.retain(|(_, table), _| *table != id);
         self.finishing.retain(|(_, table)| *table != id);
     }
 
@@ -255,6 +290,7 @@ impl Replication {
         state.peers.remove(&peer);
         state.met_open.remove(&peer);
         state.admitted.remove(&peer);
+        state.sources.remove(&peer);
         state.filling.forget(peer);
         state.reports.forget(peer);
         state.differs.remove(&peer);
@@ -265,6 +301,7 @@ impl Replication {
     /// Ends the running syncs with a peer whose link is gone.
     pub(super) fn end_syncs(&mut self, peer: Incarnation) {
         self.answering.retain(|(to, _)| *to != peer);
+        self.small_responses.retain(|(to, _), _| *to != peer);
         self.answer_turns.remove(&peer);
         self.finishing.retain(|(from, _)| *from != peer);
     }
@@ -334,7 +371,7 @@ impl Replication {
         if !may || !state.has_peer(peer) || !cx.feeds(peer) {
             return;
         }
-        if !state.may_ask(cx, now, id, peer) {
+        if !state.may_ask(cx, now, id, peer) || state.awaits_source(cx, id, peer) {
             // So a tick asks again.
             self.of(id).peers.insert(peer, false);
             return;
@@ -361,6 +398,7 @@ impl Replication {
         is_short: impl Fn(Incarnation, TableId) -> bool,
         rivals: &BTreeSet<(Incarnation, TableId)>,
     ) {
+        self.release_abandoned(cx);
         let mut wanted = Vec::new();
         for id in awake.iter().copied() {
             catching_up::tick(cx, now, id, |peer| is_short(peer, id));
@@ -395,6 +433,7 @@ impl Replication {
                 let body = cx.catalog.with(table, |machine| machine.answer(from, session, ask));
                 if let SyncBody::Begin(begin) = &body {
                     self.answering.insert((from, table));
+                    self.small_responses.insert((from, table), 0);
                     let differing = begin.seen.iter().map(|(origin, seq)| (*origin, *seq));
                     self.of(table).reports.note_told(from, begin.fingerprint, differing);
                 }
@@ -422,11 +461,16 @@ impl Replication {
                     cx.effects.notify(Notice::Syncing { table, peer: from });
                 }
             }
-            SyncBody::Chunk(chunk) => self.on_chunk(cx, now, (from, table, session), &chunk),
+            SyncBody::Chunk(chunk) => {
+                self.on_chunk(cx, now, (from, table, session), &chunk);
+                self.cancel_duplicate(cx, now, (from, table, session), &chunk);
+            }
+            SyncBody::Cancel => cx.catalog.with(table, |it| it.cancel_response(from, session)),
             SyncBody::Full { .. } => unreachable!("the holds take it"),
             SyncBody::Offer => cx.catalog.with(table, |it| it.on_offer(from)),
             SyncBody::Done(end) => {
                 cx.catalog.with(table, |it| it.on_done(from, session, end, now));
+                self.reserved.remove(&(from, table));
                 // The end of the response is applied later in small steps, because that needs scans
                 // of the whole table.
                 self.finishing.insert((from, table));
@@ -448,21 +492,39 @@ impl Replication {
         &mut self,
         cx: &Context<impl Tables>,
         to: Incarnation,
+        window: SyncWindow,
         has_room: impl Fn(TableId) -> bool,
     ) -> Answer {
         if !self.is_answering(to) {
             return Answer::Idle;
         }
         let turns = self.answer_turns.entry(to).or_default();
-        let next = turns.next(&self.answering, to..=to, has_room);
+        let is_admitted = |id| !window.is_full || self.small_responses.contains_key(&(to, id));
+        let next = turns.next(&self.answering, to..=to, |id| is_admitted(id) && has_room(id));
         let Some((_, table)) = next else { return Answer::Idle };
-        match cx.catalog.with(table, |machine| machine.answer_step(to)) {
+        match cx.catalog.with(table, |machine| machine.answer_step_within(to, window.chunk_bytes)) {
             Answered::Nothing => {
                 self.answering.remove(&(to, table));
+                self.small_responses.remove(&(to, table));
                 Answer::Walked
             }
             Answered::Walked => Answer::Walked,
-            Answered::Send(session, body) => Answer::Send(Message::Sync { table, session, body }),
+            Answered::Send(session, body) => {
+                if let SyncBody::Chunk(chunk) = &body {
+                    self.count_chunk((to, table), chunk);
+                }
+                Answer::Send(Message::Sync { table, session, body })
+            }
+        }
+    }
+
+    /// Adds a chunk to the bytes of a small response, which may then be small no longer.
+    fn count_chunk(&mut self, response: (Incarnation, TableId), chunk: &Chunk) {
+        let Some(sent) = self.small_responses.get_mut(&response) else { return };
+        *sent += chunk.keys.iter().map(ChunkKey::size).sum::<usize>();
+        *sent += chunk.requests.len() * EXECUTED_REQUEST_BYTES;
+        if *sent >= SMALL_RESPONSE_BYTES {
+            self.small_responses.remove(&response);
         }
     }
 
@@ -489,6 +551,7 @@ impl Replication {
         self.restored.remove(&id);
         let state = self.of(id);
         state.admitted.remove(&peer);
+        state.sources.remove(&peer);
         state.caught_up.insert(peer, None);
         state.peers.entry(peer).and_modify(|synced| *synced = true);
         state.filling.on_synced(peer)

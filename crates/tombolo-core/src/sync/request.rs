@@ -136,6 +136,39 @@ struct Open {
     removals: Option<Removals>,
 }
 
+impl Open {
+    /// The writes that the response brings, if it is being merged and has not ended.
+    fn arriving_writes(&self) -> Option<&VersionVector> {
+        self.seen.as_ref().filter(|_| matches!(self.sink, Sink::Join(_)) && self.removals.is_none())
+    }
+
+    fn entries_left(&self) -> u64 {
+        self.progress.expected.saturating_sub(self.progress.received)
+    }
+
+    /// Returns true if `other` brings at least three quarters of the writes of this join, has at
+    /// most twice as many entries left, and arrives at least half as fast.
+    fn is_duplicate_of(&self, other: &Open, now: Millis) -> bool {
+        let Some((writes, other_writes)) = self.arriving_writes().zip(other.arriving_writes())
+        else {
+            return false;
+        };
+        let mut lacking = 0_u128;
+        let mut exclusive = 0_u128;
+        for (origin, seq) in writes.iter() {
+            let here = self.asked.reach(origin);
+            lacking += u128::from(seq.saturating_sub(here));
+            exclusive += u128::from(seq.saturating_sub(here.max(other_writes.reach(origin))));
+        }
+        let rate = |open: &Open| {
+            open.progress.received as f64 / (now.since(open.progress.since) as f64 + 1.0)
+        };
+        4 * exclusive <= lacking
+            && other.entries_left() / 2 <= self.entries_left()
+            && 2.0 * rate(other) >= rate(self)
+    }
+}
+
 /// The consumer of a sync response.
 enum Sink {
     Join(Join),
@@ -260,6 +293,22 @@ impl Syncs {
         open.seen.as_ref().filter(|_| open.aim == Aim::Join && open.removals.is_none())
     }
 
+    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
+    /// at least `min_entries` of that join are still to come.
+    pub(crate) fn find_source(
+        &self,
+        (peer, session): (Incarnation, u64),
+        min_entries: u64,
+        now: Millis,
+    ) -> Option<Incarnation> {
+        let open = self.open.get(&peer).filter(|open| open.session == session)?;
+        if open.entries_left() < min_entries {
+            return None;
+        }
+        let mut others = self.open.iter().filter(|(other, _)| **other != peer);
+        others.find(|(_, other)| open.is_duplicate_of(other, now)).map(|(source, _)| *source)
+    }
+
     /// The last step that the sync with `peer` reached.
     pub fn checkpoint(&self, peer: Incarnation) -> Checkpoint {
         let Some(open) = self.open.get(&peer) else { return Checkpoint::Closed };
@@ -319,6 +368,8 @@ impl Syncs {
 
     /// Turns the join with `peer` into a survey, if `chunk` or the rest of the response does not
     /// fit `memory`. Of a join that `is_admitted`, only the chunk must fit.
+    ///
+    /// Returns the bytes that the join is expected to add after `chunk`, or 0 if there is no join.
     pub fn check_room<S: Store>(
         &mut self,
         content: &Content<S>,
@@ -326,10 +377,10 @@ impl Syncs {
         chunk: &Chunk,
         memory: MemoryUse,
         is_admitted: bool,
-    ) {
+    ) -> u64 {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session);
-        let Some(Open { sink, progress, seen: Some(seen), .. }) = open else { return };
-        let Sink::Join(join) = sink else { return };
+        let Some(Open { sink, progress, seen: Some(seen), .. }) = open else { return 0 };
+        let Sink::Join(join) = sink else { return 0 };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
         let known = (&*seen, &join.reclaimed);
@@ -337,7 +388,9 @@ impl Syncs {
             && !join.growth.allows(replica, (chunk, later), known, memory, is_admitted)
         {
             *sink = Sink::Survey(join.survey(replica));
+            return 0;
         }
+        join.growth.expected(later)
     }
 
     /// Makes the complete survey of `peer` remove the records that are dead there.

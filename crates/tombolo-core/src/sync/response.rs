@@ -73,6 +73,13 @@ impl Responses {
         self.0.remove(&peer);
     }
 
+    /// Abandons the response to `peer`, if it belongs to `session`.
+    pub fn cancel(&mut self, peer: Incarnation, session: u64) {
+        if self.0.get(&peer).is_some_and(|response| response.session == session) {
+            self.close(peer);
+        }
+    }
+
     /// Makes the end of each response name the newly reclaimed dots that were live at its capture.
     ///
     /// The walk may miss such a member, and the asker would take it for dead. That is so even if

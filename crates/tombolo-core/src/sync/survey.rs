@@ -76,7 +76,10 @@ impl Growth {
         let sent = chunk.keys.iter().map(|key| key.size() as u64).sum::<u64>();
         let trees = NEW_TREE * chunk.keys.len() as u64;
         // Most syncs are far from the limit, and need not look up each key twice.
-        if (sent / entries + MOST_OVERHEAD).saturating_mul(count) <= room.saturating_sub(trees) {
+        let most = (sent / entries + MOST_OVERHEAD).saturating_mul(count);
+        let surely_fits = most <= room.saturating_sub(trees);
+        // The first of several chunks is always measured, because `expected` needs a sample.
+        if surely_fits && (self.entries > 0 || later == 0) {
             return true;
         }
         let before = self.bytes.max(0) as u64;
@@ -87,12 +90,17 @@ impl Growth {
         let of_chunk = of_records + structure;
         *self = Growth { bytes: self.bytes + of_chunk, entries: self.entries + entries };
         let of_chunk = of_chunk.max(0) as u64;
-        if is_admitted {
-            return of_chunk <= memory.room(3);
+        if surely_fits || is_admitted {
+            return surely_fits || of_chunk <= memory.room(3);
         }
         // One large value may follow many small ones.
-        let rest = (self.bytes.max(0) as u64 / self.entries).saturating_mul(count).max(of_chunk);
+        let rest = self.expected(count).max(of_chunk);
         rest <= room || memory.is_small(before.saturating_add(rest))
+    }
+
+    /// Estimates the bytes that `count` further entries add, from the chunks that were measured.
+    pub(super) fn expected(&self, count: u64) -> u64 {
+        (self.bytes.max(0) as u64 / self.entries.max(1)).saturating_mul(count)
     }
 }
 

@@ -66,6 +66,22 @@ impl<S: Store> Table<S> {
         }
     }
 
+    /// Returns true if the response to a join with `peer` has begun, and has not ended.
+    pub(crate) fn is_receiving_from(&self, peer: Incarnation) -> bool {
+        self.syncs.joined_writes(peer).is_some()
+    }
+
+    /// Returns another peer whose running join makes the join `session` with `peer` redundant, if
+    /// at least `min_entries` of that join are still to come.
+    pub(crate) fn find_source(
+        &self,
+        (peer, session): (Incarnation, u64),
+        min_entries: u64,
+        now: Millis,
+    ) -> Option<Incarnation> {
+        self.syncs.find_source((peer, session), min_entries, now)
+    }
+
     /// Returns true if the sync with `peer` has been silent for `timeout` milliseconds, and then
     /// abandons it. A sync in its final phase needs no more messages, so it goes on.
     pub fn abandon_silent(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
@@ -91,14 +107,16 @@ impl<S: Store> Table<S> {
 
     /// Makes the join with `peer` only measure its response from `chunk` on, unless that fits
     /// `memory`: all the rest, or only the chunk if the join `is_admitted` (rule 19).
+    ///
+    /// Returns the bytes that the join is expected to add after `chunk`.
     pub fn check_room(
         &mut self,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
         is_admitted: bool,
-    ) {
-        self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted);
+    ) -> u64 {
+        self.syncs.check_room(&self.content, (peer, session), chunk, memory, is_admitted)
     }
 
     /// Makes the steps after [`Finished::Surveyed`] remove the records that are dead at `peer`,
@@ -180,6 +198,11 @@ impl<S: Store> Table<S> {
         self.responses.begin(&mut self.content, peer, session, ask)
     }
 
+    /// Ends the response to `peer`, if it belongs to `session`.
+    pub(crate) fn cancel_response(&mut self, peer: Incarnation, session: u64) {
+        self.responses.cancel(peer, session);
+    }
+
     /// Returns true if a response to `peer` is under way.
     pub fn is_answering(&self, peer: Incarnation) -> bool {
         self.responses.is_open(peer)
@@ -187,6 +210,11 @@ impl<S: Store> Table<S> {
 
     /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
     pub fn answer_step(&mut self, peer: Incarnation) -> Answered {
-        self.responses.step(&mut self.content, peer, self.limits.chunk_bytes)
+        self.answer_step_within(peer, usize::MAX)
+    }
+
+    /// Does the same, but adds no further key to a chunk that has `max_bytes`.
+    pub(crate) fn answer_step_within(&mut self, peer: Incarnation, max_bytes: usize) -> Answered {
+        self.responses.step(&mut self.content, peer, self.limits.chunk_bytes.min(max_bytes))
     }
 }

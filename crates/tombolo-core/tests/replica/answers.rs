@@ -74,7 +74,9 @@ impl Answers {
         let now = Millis(0);
         match body {
             SyncBody::Ask(_) | SyncBody::AskMore { .. } => panic!("{body:?} was answered at once"),
-            SyncBody::Offer | SyncBody::Full { .. } => panic!("{body:?} is no part of a response"),
+            SyncBody::Offer | SyncBody::Cancel | SyncBody::Full { .. } => {
+                panic!("{body:?} is no part of a response")
+            }
             SyncBody::Begin(begin) => table.on_begin(from, session, &begin, now),
             SyncBody::Chunk(chunk) => {
                 self.exclusive.extend(table.on_chunk(from, session, &chunk, now));

@@ -56,6 +56,11 @@ fn sync_steps_with_reclaimed_dots() {
 }
 
 #[test]
+fn sync_cancel() {
+    check(sync(SyncBody::Cancel), "0b000000 05 a100000000000000 02 08");
+}
+
+#[test]
 fn sync_offer_and_full() {
     check(sync(SyncBody::Offer), "0b000000 05 a100000000000000 02 06");
     check(

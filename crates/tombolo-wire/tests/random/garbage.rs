@@ -87,7 +87,7 @@ proptest! {
     #[test]
     fn random_bytes_after_a_good_kind_do_not_panic(
         kind in prop_oneof![1u8..=15, 32u8..=38],
-        step in 0u8..7,
+        step in 0u8..10,
         rest in vec(likely_byte(), 0..200),
     ) {
         let mut frame = vec![kind];

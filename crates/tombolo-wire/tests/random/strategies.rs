@@ -323,6 +323,7 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
         chunk().prop_map(SyncBody::Chunk),
         done,
         Just(SyncBody::Offer),
+        Just(SyncBody::Cancel),
         any::<u64>().prop_map(|missing| SyncBody::Full { missing }),
     ]
 }

@@ -5,23 +5,32 @@
 //! reports how much it has taken in, and the window allows only as much as it takes in within a few
 //! milliseconds. The window is thus small on a short path, and reaches the path's capacity on a
 //! long one. There, the delay that is allowed and the growth follow the round trip.
+//!
+//! A *thin* path cannot carry even the initial window in time. At 400 KB/s, 128 KiB delay every
+//! other message by 0.3 s in each direction. The election of a leader takes about six round trips,
+//! and would stop writers for seconds. There the window is therefore the measured rate, multiplied
+//! by the round trip plus [`THIN_PATH_DELAY`]. The pieces shrink with the window.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
+use tombolo_core::SyncWindow;
 
 /// Initial size of the window, in bytes. It is also the smallest size, except on a thin path.
 const LEAST: u64 = 128 * 1024;
 
-/// Size of the window on a thin path, in bytes: two ordinary pieces, so that the path stays busy.
-///
-/// At 400 KB/s, a window of [`LEAST`] bytes delays every other message by 0.4 s in each direction.
-/// The election of a leader takes several round trips, and would stop writers for seconds.
-const THIN_PATH_WINDOW: u64 = LEAST / 2;
+/// Smallest size of the window on a thin path, in bytes.
+const THIN_PATH_LEAST: u64 = 16 * 1024;
 
-/// Extra delay above which a path is too thin for a window of [`LEAST`] bytes.
-const THIN_PATH_DELAY: Duration = Duration::from_millis(100);
+/// Extra delay that the pieces may cause on a thin path. On a long path it is half a round trip.
+const THIN_PATH_DELAY: Duration = Duration::from_millis(50);
+
+/// Number of pieces that fill a small window. With fewer, the path would often be idle.
+const PIECES_PER_WINDOW: u64 = 4;
+
+/// Bytes by which small responses may exceed the window together.
+const SMALL_RESPONSE_RESERVE: u64 = LEAST;
 
 /// Largest size of the window, in bytes.
 const MOST: u64 = 8 * 1024 * 1024;
@@ -35,9 +44,8 @@ const DELAY: Duration = Duration::from_millis(2);
 /// baseline would contain the window's own queue, and allow a longer one.
 const REMEMBERED: Duration = Duration::from_secs(10);
 
-/// Growth of the window, in bytes, for each piece that was not delayed. If the piece was as fast as
-/// any on the link, it is repeated for each [`STEP`] of the round trip, up to [`STEPS`] times.
-const GROWTH: u64 = 16 * 1024;
+/// The window grows by half of each piece that was not delayed. If the piece was as fast as any on
+/// the link, that is repeated for each [`STEP`] of the round trip, up to [`STEPS`] times.
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6;
 
@@ -59,6 +67,8 @@ struct Flow {
     sent: u64,
     taken: u64,
     window: u64,
+    /// The part of the bytes between `taken` and `sent` that does not count against the window.
+    exempt: u64,
     /// The value of `sent` when the window was last full.
     full_at: u64,
     shrunk: Instant,
@@ -66,9 +76,17 @@ struct Flow {
     round_trip: Duration,
     /// Time that the fastest piece of a period took, and the start of that period.
     least: (Duration, Instant),
-    /// Pieces that the peer has not taken in yet: the value of `sent` after each, and the time of
-    /// sending.
-    ends: VecDeque<(u64, Instant)>,
+    /// Pieces that the peer has not taken in yet, oldest first.
+    pieces: VecDeque<SentPiece>,
+}
+
+/// A piece that is on its way.
+struct SentPiece {
+    /// The value of [`Flow::sent`] after the piece.
+    end: u64,
+    /// Bytes that were on their way when the piece was sent, including the piece.
+    in_flight: u64,
+    sent_at: Instant,
 }
 
 impl Default for InFlight {
@@ -78,62 +96,98 @@ impl Default for InFlight {
             sent: 0,
             taken: 0,
             window: LEAST,
+            exempt: 0,
             full_at: 0,
             shrunk: least.1,
             round_trip: Duration::MAX,
             least,
-            ends: VecDeque::new(),
+            pieces: VecDeque::new(),
         };
         InFlight { flow: Mutex::new(flow) }
     }
 }
 
 impl Flow {
+    fn in_flight(&self) -> u64 {
+        self.sent.saturating_sub(self.taken)
+    }
+
     /// One piece never fills the window, so that it leaves room for the sync of another table.
     fn is_full(&self) -> bool {
-        self.ends.len() > 1 && self.sent.saturating_sub(self.taken) >= self.window
+        self.pieces.len() > 1 && self.in_flight() >= self.window + self.exempt
+    }
+
+    /// Returns the extra delay above which a piece counts as having been queued.
+    fn allowed_delay(&self) -> Duration {
+        DELAY.max(self.round_trip / 4)
     }
 
     /// Notes that a piece `took` a time. Returns the baseline.
     fn measure(&mut self, took: Duration) -> Duration {
-        let (least, since) = &mut self.least;
-        if since.elapsed() > REMEMBERED && self.window <= LEAST {
-            *least = took;
-            *since = Instant::now();
-        }
-        *least = took.min(*least);
         self.round_trip = took.min(self.round_trip);
-        *least
+        if self.least.1.elapsed() > REMEMBERED && self.window <= LEAST {
+            // As in BBR's ProbeRTT, the queue must drain, or it would become part of the baseline.
+            if took.saturating_sub(self.least.0) > self.allowed_delay() {
+                self.window = THIN_PATH_LEAST;
+            }
+            self.least = (took, Instant::now());
+        }
+        self.least.0 = took.min(self.least.0);
+        self.least.0
     }
 
-    /// Adapts the window to the newest of some `pieces`, which ends at `end` and `took` a time.
-    fn adapt(&mut self, pieces: u64, end: u64, took: Duration) {
+    /// Adapts the window to a report that covers `bytes` further bytes, up to the piece `newest`.
+    fn adapt(&mut self, bytes: u64, newest: &SentPiece) {
+        let took = newest.sent_at.elapsed();
         let baseline = self.measure(took);
-        let allowed = DELAY.max(self.round_trip / 4);
+        // The piece may be the one that has set the baseline, and then cannot show a queue.
+        if newest.sent_at < self.least.1 {
+            return;
+        }
+        if self.window <= LEAST {
+            self.follow_rate(newest.in_flight, took, baseline);
+        }
+        let allowed = self.allowed_delay();
         let has_waited = took > baseline + allowed;
         // The pieces of the next round trip still show the old window.
-        if has_waited && self.shrunk.elapsed() >= baseline {
+        if has_waited && self.window > LEAST && self.shrunk.elapsed() >= baseline {
             // An oversized window delays writers, while a small one only slows the sync.
-            if self.window > LEAST {
-                self.window = (self.window / 8 * 7).max(LEAST);
-            } else if took > baseline + THIN_PATH_DELAY.max(self.round_trip) {
-                self.window = THIN_PATH_WINDOW;
-            }
+            self.window = (self.window / 8 * 7).max(LEAST);
             self.shrunk = Instant::now();
         }
         // Only a full window grows: otherwise the window was not the limit.
-        if !has_waited && end <= self.full_at {
+        if !has_waited && self.window >= LEAST && newest.end <= self.full_at {
             let most = if took <= self.round_trip + allowed { STEPS } else { 1 };
             let steps = (self.round_trip.div_duration_f32(STEP) as u32).clamp(1, most);
-            self.window = (self.window + pieces * u64::from(steps) * GROWTH).min(MOST);
+            self.window = (self.window + bytes / 2 * u64::from(steps)).min(MOST);
         }
+    }
+
+    /// Sizes a window of at most [`LEAST`] bytes, given that `in_flight` bytes `took` a time.
+    fn follow_rate(&mut self, in_flight: u64, took: Duration, baseline: Duration) {
+        let target = baseline + THIN_PATH_DELAY.max(self.round_trip / 2);
+        let fitting = in_flight as f64 * target.div_duration_f64(took);
+        let fitting = (fitting as u64).clamp(THIN_PATH_LEAST, LEAST);
+        // A few bytes that were in time do not show that more bytes would be late.
+        self.window =
+            if took > target { fitting.min(self.window) } else { fitting.max(self.window) };
     }
 }
 
 impl InFlight {
-    /// Returns true if another piece may be sent.
-    pub(crate) fn have_room(&self) -> bool {
-        !self.flow.lock().is_full()
+    /// Returns which pieces may be sent, or `None` if not even a small response may send one.
+    pub(crate) fn window(&self) -> Option<SyncWindow> {
+        let flow = self.flow.lock();
+        let chunk_bytes = (flow.window / PIECES_PER_WINDOW) as usize;
+        let has_reserve = flow.in_flight() < flow.window + flow.exempt + SMALL_RESPONSE_RESERVE;
+        has_reserve.then_some(SyncWindow { is_full: flow.is_full(), chunk_bytes })
+    }
+
+    /// Sets the number of syncs that have a long backlog in the send queue, usually one large value
+    /// each. Those values leave the window to the other syncs, which take turns with them.
+    /// Otherwise two values of 10 MB would stop the syncs of all other tables until they arrived.
+    pub(crate) fn set_backlogged_syncs(&self, count: usize) {
+        self.flow.lock().exempt = count as u64 * weight_of_piece(usize::MAX);
     }
 
     /// Notes that a piece of `bytes` bytes was sent.
@@ -141,7 +195,8 @@ impl InFlight {
         let mut flow = self.flow.lock();
         flow.sent += bytes;
         let end = flow.sent;
-        flow.ends.push_back((end, Instant::now()));
+        let in_flight = flow.in_flight();
+        flow.pieces.push_back(SentPiece { end, in_flight, sent_at: Instant::now() });
         if flow.is_full() {
             flow.full_at = end;
         }
@@ -152,12 +207,14 @@ impl InFlight {
     pub(crate) fn taken(&self, bytes: u64) -> bool {
         let mut flow = self.flow.lock();
         let was_full = flow.is_full();
+        let before = flow.in_flight();
         flow.taken = flow.taken.max(bytes);
+        let covered = before - flow.in_flight();
         // One report may cover several pieces. The newest of them shows the present delay.
-        let pieces = flow.ends.partition_point(|(end, _)| *end <= bytes);
-        let newest = flow.ends.drain(..pieces).next_back();
-        if let Some((end, sent)) = newest {
-            flow.adapt(pieces as u64, end, sent.elapsed());
+        let count = flow.pieces.partition_point(|piece| piece.end <= bytes);
+        let newest = flow.pieces.drain(..count).next_back();
+        if let Some(newest) = newest {
+            flow.adapt(covered, &newest);
         }
         was_full && !flow.is_full()
     }
@@ -166,6 +223,63 @@ impl InFlight {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl InFlight {
+        fn have_room(&self) -> bool {
+            self.window().is_some_and(|window| !window.is_full)
+        }
+    }
+
+    /// Sends a sync over a path for a minute. Returns the longest time that a piece has waited for
+    /// the path after the first two seconds, and the share of the time in which the path was busy.
+    async fn long_sync(bytes_per_second: u64, round_trip: Duration) -> (Duration, f64) {
+        let pieces = InFlight::default();
+        let began = Instant::now();
+        let mut arrivals = VecDeque::new();
+        let mut free_at = began;
+        let mut sent = 0;
+        let mut longest_wait = Duration::ZERO;
+        // Most responses begin with a tiny piece.
+        let mut largest_piece = 20;
+        while began.elapsed() < Duration::from_secs(60) {
+            while let Some(window) = pieces.window().filter(|window| !window.is_full) {
+                let bytes = window.chunk_bytes.min(largest_piece) as u64;
+                largest_piece = 32 * 1024;
+                pieces.sent(bytes);
+                sent += bytes;
+                if began.elapsed() > Duration::from_secs(2) {
+                    longest_wait = longest_wait.max(free_at - Instant::now());
+                }
+                let transmission = Duration::from_micros(bytes * 1_000_000 / bytes_per_second);
+                free_at = free_at.max(Instant::now()) + transmission;
+                arrivals.push_back((free_at + round_trip, sent));
+            }
+            let (arrives, taken) = arrivals.pop_front().unwrap();
+            tokio::time::advance(arrives - Instant::now()).await;
+            pieces.taken(taken);
+        }
+        (longest_wait, sent as f64 / (60 * bytes_per_second) as f64)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sync_fills_a_thin_path_and_keeps_its_queue_short() {
+        for bytes_per_second in [200_000, 400_000, 800_000] {
+            for round_trip in [2, 40, 100].map(Duration::from_millis) {
+                let (wait, usage) = long_sync(bytes_per_second, round_trip).await;
+                let path = format!("{bytes_per_second} B/s, {round_trip:?}: {wait:?}, {usage}");
+                assert!(wait < 3 * THIN_PATH_DELAY && usage > 0.9, "{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn small_responses_may_exceed_the_window_but_not_without_bound() {
+        let pieces = InFlight::default();
+        (0..2).for_each(|_| pieces.sent(LEAST / 2));
+        assert!(pieces.window().is_some_and(|window| window.is_full));
+        pieces.sent(SMALL_RESPONSE_RESERVE);
+        assert_eq!(pieces.window(), None);
+    }
 
     #[test]
     fn acknowledged_bytes_free_the_window_and_prompt_ones_enlarge_it() {
@@ -239,15 +353,15 @@ mod tests {
         assert!(!pieces.have_room());
     }
 
-    #[test]
-    fn a_window_that_makes_others_wait_shrinks_but_never_closes() {
+    #[tokio::test(start_paused = true)]
+    async fn a_window_that_makes_others_wait_shrinks_but_never_closes() {
         let pieces = InFlight::default();
         pieces.sent(1);
         pieces.taken(1);
         pieces.flow.lock().window = 2 * LEAST;
         for piece in 2..=7 {
             pieces.sent(1);
-            std::thread::sleep(9 * DELAY);
+            tokio::time::advance(9 * DELAY).await;
             pieces.taken(piece);
         }
         pieces.sent(LEAST - 1);

@@ -278,6 +278,22 @@ impl Lane {
             && !packets.exceeds_undroppable(UNDROPPABLE_LIMIT / 4)
     }
 
+    /// Returns the number of syncs whose own backlog leaves no room for a further piece.
+    pub(crate) fn count_backlogged_syncs(&self) -> usize {
+        let is_long =
+            |(id, bytes): &(FlowId, usize)| matches!(id, FlowId::Sync(_)) && *bytes >= ROOM;
+        self.queue.lock().packets.backlogs().filter(is_long).count()
+    }
+
+    /// Returns each table whose ops wait in the queue, with the number of their bytes.
+    pub(crate) fn backlogs_of_ops(&self) -> Vec<(TableId, usize)> {
+        let of_ops = |(id, bytes)| match id {
+            FlowId::Ops(table) => Some((table, bytes)),
+            _ => None,
+        };
+        self.queue.lock().packets.backlogs().filter_map(of_ops).collect()
+    }
+
     /// Returns true if a part of a dump may be added.
     pub(crate) fn has_room_for_dump(&self) -> bool {
         self.queue.lock().packets.backlog(FlowId::Dump) < ROOM

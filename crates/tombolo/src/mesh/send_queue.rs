@@ -415,6 +415,11 @@ impl SendQueue {
         self.flows.get(&id).map_or(0, Flow::len)
     }
 
+    /// Returns each flow with the number of bytes that wait in it.
+    pub(super) fn backlogs(&self) -> impl Iterator<Item = (FlowId, usize)> {
+        self.flows.iter().map(|(id, flow)| (*id, flow.len()))
+    }
+
     /// Returns true if at least an average share of the waiting ops belongs to `table`.
     pub(super) fn is_heavy_user(&self, table: TableId) -> bool {
         self.backlog(FlowId::Ops(table)) * self.flows.len() >= self.droppable_bytes.max(1)

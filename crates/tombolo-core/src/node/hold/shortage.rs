@@ -23,7 +23,7 @@ pub(super) struct Unmet {
 impl<T: Tables> Holding<'_, T> {
     /// Holds `peer`, because a join would make the table grow by `bytes`, and tells it so.
     pub(in crate::node) fn on_need(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
-        let missing = self.missing(bytes).max(1);
+        let missing = self.missing(id, bytes).max(1);
         let earlier = self.holds.get(peer, id).and_then(|held| held.need);
         // A survey transfers all that differs, so surveys take a tenth of the time at most.
         let took = earlier.map_or(0, |need| self.now.since(need.due));
@@ -74,14 +74,14 @@ impl<T: Tables> Holding<'_, T> {
         }
     }
 
-    fn missing(&self, bytes: u64) -> u64 {
-        self.cx.catalog.host().memory().map_or(0, |memory| memory.missing(bytes))
+    fn missing(&self, id: TableId, bytes: u64) -> u64 {
+        self.replication.memory_for(self.cx, id).map_or(0, |memory| memory.missing(bytes))
     }
 
     /// Ends the hold if the join fits now. Repeats the survey, because the peer may have shrunk.
     pub(super) fn look_for_room(&mut self, peer: Incarnation, id: TableId) {
         let Some(need) = self.holds.get(peer, id).and_then(|held| held.need) else { return };
-        let missing = self.missing(need.bytes);
+        let missing = self.missing(id, need.bytes);
         if missing == 0 {
             self.cx.catalog.with(id, |table| table.abandon(peer));
             return self.on_room(peer, id);

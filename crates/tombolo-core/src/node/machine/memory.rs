@@ -14,7 +14,7 @@ const MOST_STALLS: u8 = 3;
 impl<T: Tables> Node<T> {
     /// Lets the join with `peer` go on, or holds the peer apart, now that its `need` is known.
     pub(super) fn on_surveyed(&mut self, now: Millis, peer: Incarnation, id: TableId, need: Need) {
-        let memory = self.cx.catalog.host().memory();
+        let memory = self.replication.memory_for(&self.cx, id);
         let missing = memory.map_or(0, |memory| memory.missing(need.bytes));
         let stalls = match self.replication[id].admission(peer).filter(|_| !need.has_merged) {
             Some(Admission::Pruned { stalls }) => stalls + 1,
@@ -32,7 +32,7 @@ impl<T: Tables> Node<T> {
             _ => None,
         };
         if let Some(admission) = admission.filter(|_| !is_held) {
-            return self.replication.admit(&self.cx, peer, id, admission);
+            return self.replication.admit(&self.cx, peer, id, admission, need.bytes);
         }
         self.cx.catalog.with(id, |table| table.abandon(peer));
         // A node that starts evicts nothing. It asks again while the peer takes its records.

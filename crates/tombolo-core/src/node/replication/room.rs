@@ -1,4 +1,12 @@
 //! The room in memory for the chunks of a sync (rule 19).
+//!
+//! The joins of several tables run side by side. Suppose that the tables `a` and `b` need 60 MB
+//! each, and that 100 MB are free. If each join looked only at the free memory, both would begin,
+//! and both would stop half merged, with parts of transactions.
+//!
+//! So a join reserves the bytes that it still expects to add, and the joins of other tables count
+//! them as used. Here `a` is merged completely, and `b` is held apart before it has changed. The
+//! joins of one table do not count each other's bytes, because they mostly bring the same records.
 
 use super::Replication;
 use crate::id::{Incarnation, TableId};
@@ -7,6 +15,7 @@ use crate::node::catching_up;
 use crate::node::context::Context;
 use crate::node::event::Effect;
 use crate::node::host::Tables;
+use crate::sync::MemoryUse;
 use crate::time::Millis;
 
 /// The terms of a join that did not fit into the memory at first (rule 19).
@@ -32,8 +41,36 @@ impl Replication {
         self.restored.iter().any(|id| self.is_filling(cx, *id) && !cx.is_paused(*id))
     }
 
-    pub(super) fn on_chunk(
+    /// Returns the memory as a join of the table `id` has to see it: the bytes that the joins of
+    /// other tables have reserved count as used. `None` if the node has no limit.
+    pub(in crate::node) fn memory_for(
         &self,
+        cx: &Context<impl Tables>,
+        id: TableId,
+    ) -> Option<MemoryUse> {
+        let memory = cx.catalog.host().memory()?;
+        let of_others = self.reserved.iter().filter(|((_, table), _)| *table != id);
+        let used = of_others.fold(memory.used, |used, (_, bytes)| used.saturating_add(*bytes));
+        Some(MemoryUse { used, ..memory })
+    }
+
+    /// Sets the bytes that the join with `peer` is expected to add. A join that evicts makes its
+    /// own room, and reserves nothing.
+    fn reserve(&mut self, peer: Incarnation, id: TableId, bytes: u64) {
+        if bytes == 0 || matches!(self[id].admission(peer), Some(Admission::Evicting(_))) {
+            self.reserved.remove(&(peer, id));
+        } else {
+            self.reserved.insert((peer, id), bytes);
+        }
+    }
+
+    /// Ends the reservations of the joins that have broken off.
+    pub(super) fn release_abandoned(&mut self, cx: &Context<impl Tables>) {
+        self.reserved.retain(|(peer, id), _| cx.catalog.with(*id, |it| it.asking(*peer).is_some()));
+    }
+
+    pub(super) fn on_chunk(
+        &mut self,
         cx: &mut Context<impl Tables>,
         now: Millis,
         (from, table, session): (Incarnation, TableId, u64),
@@ -42,12 +79,17 @@ impl Replication {
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
-        let exclusive = cx.catalog.with(table, |it| {
-            memory.inspect(|memory| {
-                it.check_room((from, session), chunk, *memory, admission.is_some())
-            });
-            it.on_chunk(from, session, chunk, now)
+        // The admission has taken the reservations into account already.
+        let room = memory.and_then(|memory| match admission {
+            Some(_) => Some(memory),
+            None => self.memory_for(cx, table),
         });
+        let (expected, exclusive) = cx.catalog.with(table, |it| {
+            let check = |room| it.check_room((from, session), chunk, room, admission.is_some());
+            let expected = room.map_or(0, check);
+            (expected, it.on_chunk(from, session, chunk, now))
+        });
+        self.reserve(from, table, expected);
         cx.effects.override_writes(table, exclusive);
         catching_up::release_ops(cx, table);
         if let Some(Admission::Evicting(table)) = admission
@@ -61,14 +103,17 @@ impl Replication {
     }
 
     /// Lets the survey of `peer` remove the dead records, and the next join go on these terms.
+    /// The survey has found that the join adds `bytes`.
     pub(in crate::node) fn admit(
         &mut self,
         cx: &Context<impl Tables>,
         peer: Incarnation,
         id: TableId,
         admission: Admission,
+        bytes: u64,
     ) {
         self.of(id).admitted.insert(peer, admission);
+        self.reserve(peer, id, bytes);
         cx.catalog.with(id, |table| table.prune(peer));
         self.finishing.insert((peer, id));
     }

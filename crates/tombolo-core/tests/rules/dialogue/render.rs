@@ -186,7 +186,7 @@ impl Names {
                 format!("begin, seen other than yours {seen}, {} to come", begin.lacking)
             }
             SyncBody::Chunk(chunk) => self.chunk(chunk),
-            SyncBody::Offer | SyncBody::Full { .. } => body.to_string(),
+            SyncBody::Offer | SyncBody::Cancel | SyncBody::Full { .. } => body.to_string(),
             SyncBody::Done(tombolo_core::SyncEnd { live, removed_ahead, .. }) => {
                 let set = |set: &LiveSet| {
                     let live = self.dot_set(set.origin, &set.live);

@@ -7,7 +7,7 @@ use crate::mesh::send_queue::FlowId;
 use crate::mesh::throttle::Throttle;
 use std::sync::Arc;
 use std::time::Duration;
-use tombolo_core::{Incarnation, Message};
+use tombolo_core::{Incarnation, Message, SyncWindow};
 
 /// Interval at which the queue to a peer is checked while it has no room for a part.
 const NO_ROOM: Duration = Duration::from_millis(5);
@@ -60,14 +60,15 @@ impl Links {
         }
     }
 
-    /// Returns true if a link takes another piece of a sync now, from a table that has room.
-    pub(in crate::engine) fn make_room_for_piece(&self, link: &Link) -> bool {
+    /// Returns which pieces of syncs a link takes now, or `None` if it takes no piece at all.
+    pub(in crate::engine) fn make_room_for_piece(&self, link: &Link) -> Option<SyncWindow> {
         // The queue may only be full because no flush has come yet.
         if !link.data.has_room() {
             self.mesh.flush_data(link);
         }
+        link.in_flight.set_backlogged_syncs(link.data.count_backlogged_syncs());
         // More pieces would fill the sockets, and delay the ops behind them.
-        link.in_flight.have_room()
+        link.in_flight.window()
     }
 
     /// Queues a piece of a sync, and counts it against the limit on the bandwidth.
