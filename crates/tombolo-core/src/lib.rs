@@ -79,7 +79,7 @@ pub use message::{
 };
 pub use node::{
     Answer, BeginRule, Effect, Event, HeldView, LinkView, Met, NewTable, Node, Notice, Settings,
-    Shortage, TableView, Tables, Unready, Unshared,
+    Shortage, SyncWindow, TableView, Tables, Unready, Unshared,
 };
 pub use roster::Roster;
 

@@ -28,3 +28,15 @@ fn the_same_seed_gives_the_same_bytes_on_every_socket_and_disk() {
     }
     assert_ne!(digests[0], digests[1]);
 }
+
+/// In these seeds, a small table changes its leader while a large table syncs over a thin link.
+#[test]
+fn no_client_waits_for_the_sync_of_another_table() {
+    for seed in ["3", "20"] {
+        let run = Command::new(env!("CARGO_BIN_EXE_tombolo-nodesim"))
+            .args(["--scene", "sides-merge", "--first", seed, "--seeds", "1"])
+            .output()
+            .unwrap();
+        assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stdout));
+    }
+}

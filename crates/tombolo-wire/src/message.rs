@@ -91,7 +91,8 @@ pub enum Frame<'a> {
         /// The limit in bytes, if there is one.
         limit: Option<u64>,
     },
-    /// Flow control of syncs: the amount of sync data that the peer has processed.
+    /// Flow control of syncs: the amount of sync data that the peer has processed. The frame also
+    /// shows that the peer reads the data connection.
     Taken {
         /// Number of bytes since the link came up, including the length of each frame.
         bytes: u64,

@@ -70,6 +70,17 @@ impl LivenessTimeouts {
         self.longest_pause() * 21 / 20
     }
 
+    /// Returns the shortest time between two probes of a data connection (157 ms).
+    pub fn data_probe_interval(&self) -> Duration {
+        self.probe_timeout() / 4
+    }
+
+    /// Returns the time for which data probes must fail to make a peer `Unresponsive` (945 ms). It
+    /// lets TCP repeat a lost segment twice.
+    pub(super) fn data_probe_timeout(&self) -> Duration {
+        self.probe_timeout() * 3 / 2
+    }
+
     /// Returns the time for which a heartbeat must be unanswered before a link fails (1.75 s). For
     /// a peer that gets a heartbeat in every interval, it ends before the silence timeout does.
     pub(super) fn heartbeat_timeout(&self) -> Duration {

@@ -14,3 +14,4 @@ mod memory;
 mod peers;
 mod rest;
 mod scripts;
+mod windows;

@@ -1,6 +1,7 @@
 //! Link to one peer: its three lanes.
 
 use super::activity::LinkActivity;
+use super::data_probes::DataProbes;
 use super::dumps::Dumps;
 use super::excuse::Excuse;
 use super::handshake::Outdated;
@@ -66,6 +67,7 @@ pub(crate) struct Link {
     untimed: AtomicBool,
     pub(crate) counters: Counters,
     pub(crate) activity: LinkActivity,
+    data_probes: DataProbes,
     /// False only while the failure detector is known not to have the peer as `Unresponsive`. The
     /// reader of the data lane then answers a ping without taking the node's lock.
     pub(crate) may_be_unresponsive: Mutex<bool>,
@@ -105,6 +107,8 @@ pub(crate) type ReadingEnd = (Stream, Option<Opener>);
 pub(crate) struct Counters {
     /// True while the bytes that last arrived on the data lane are being applied.
     pub(crate) applying: AtomicBool,
+    /// True if bytes have arrived on the data lane since the last pong on the control lane.
+    owes_receipt: AtomicBool,
     /// Time at which the last answered ping was sent on the data lane. The answer follows the
     /// peer's ops. So this node has all that the peer had written until then, unless ops are
     /// missing in between. 0 before the first answer.
@@ -165,6 +169,7 @@ impl Link {
             untimed: AtomicBool::new(false),
             counters: Counters::default(),
             activity: LinkActivity::new(steady()),
+            data_probes: DataProbes::default(),
             may_be_unresponsive: Mutex::new(false),
             failure: OnceLock::new(),
             slowest: Slowest::default(),
@@ -187,6 +192,40 @@ impl Link {
             self.push_ping(steady_micros());
             self.flush_control();
         }
+    }
+
+    /// Sends a data probe, at most once in an `interval`, if an answer `is_urgent` or a ping on the
+    /// data lane is late. Returns true if the caller must flush the data lane.
+    pub(crate) fn probe_data(&self, is_urgent: bool, interval: Duration) -> bool {
+        if self.excuse.holds() {
+            self.data_probes.reset();
+            return false;
+        }
+        let is_due = (is_urgent || self.unanswered_millis() >= millis(interval))
+            && self.data_probes.begin(steady(), millis(interval), self.activity.last_received());
+        if is_due {
+            self.push_ping(self.ask_fresh());
+            self.flush_control();
+        }
+        is_due
+    }
+
+    /// Returns the milliseconds for which data probes have failed.
+    pub(crate) fn data_stalled_for(&self) -> u64 {
+        self.data_probes.stalled_for(self.activity.last_received())
+    }
+
+    /// Notes that bytes have arrived on the data lane.
+    pub(crate) fn note_data_received(&self, now: Millis) {
+        self.activity.note_data_received(now);
+        self.counters.owes_receipt.store(true, Relaxed);
+    }
+
+    /// Handles the peer's report that it reads the data lane, and has taken in `bytes` of pieces.
+    /// Returns true if that makes room in a full window.
+    pub(crate) fn on_taken(&self, bytes: u64) -> bool {
+        self.data_probes.note_receipt(steady());
+        self.in_flight.taken(bytes)
     }
 
     /// Measures the progress of the lanes. The fields about the probe keep their defaults.
@@ -379,6 +418,7 @@ impl Link {
         // The peer only echoes `sent`, and must not be able to claim a time in the future.
         let now = steady_micros();
         let sent = sent.min(now);
+        self.data_probes.note_receipt(steady());
         self.slowest.note((now - sent) / 1_000);
         self.activity.note_round_trip(now - sent);
         self.counters.fresh.fetch_max(sent / 1_000, Relaxed);
@@ -399,8 +439,13 @@ impl Link {
         }
     }
 
-    /// Queues the answer to a ping on the control lane.
+    /// Queues the answer to a ping on the control lane, with a receipt for the data lane if one is
+    /// due (see [`super::data_probes`]).
     pub(crate) fn pong(&self, sent: u64) {
+        if self.counters.owes_receipt.swap(false, Relaxed) {
+            let taken = self.counters.pieces_in.load(Relaxed);
+            self.control.push_message(|out| tombolo_wire::encode_taken(out, taken));
+        }
         self.control.push_message(|out| tombolo_wire::encode_pong(out, sent));
     }
 

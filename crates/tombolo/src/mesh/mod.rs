@@ -2,6 +2,7 @@
 
 mod activity;
 mod batching;
+mod data_probes;
 pub(crate) mod dumps;
 pub(crate) mod excuse;
 pub(crate) mod handshake;

@@ -1,9 +1,11 @@
-//! Bytes that change on their way between two nodes.
+//! Bytes that change or get lost on their way between two nodes.
 
-use crate::common::{equal, tables, until, value, whole};
+use crate::common::{equal, tables, until, value, whole, write};
 use crate::relay::relayed;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// The value that the relay looks for, and the one that it puts in its place.
 const RIGHT: &[u8] = b"balance=100";
@@ -38,4 +40,23 @@ async fn a_value_that_changes_on_its_way_ends_the_link_and_comes_again() {
     assert_eq!(armed.load(Ordering::SeqCst), 0, "the relay changed nothing");
     whole(&nodes).await;
     equal(&tables).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writers_skip_a_peer_whose_data_connection_loses_everything_in_one_direction() {
+    // Each direction of each connection gets its own copy of this flag.
+    let is_black_hole = Cell::new(false);
+    let pass = move |bytes: &mut Vec<u8>| {
+        is_black_hole.update(|was| was || bytes.windows(RIGHT.len()).any(|part| part == RIGHT));
+        if is_black_hole.get() {
+            bytes.clear();
+        }
+    };
+    // No timeout closes the link, so only skipping the peer can end the wait.
+    let nodes = relayed(|node| node.silence_timeout(Duration::from_secs(600)), pass).await;
+    let tables = tables(&nodes, "t").await;
+    equal(&tables).await;
+    write(&tables[0], b"account", RIGHT).await;
+    assert_eq!(value(&tables[1], b"account"), None);
+    assert_eq!(nodes[0].status().links.len(), 1);
 }

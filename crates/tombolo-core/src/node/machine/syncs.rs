@@ -6,7 +6,7 @@ use crate::message::{Message, Purpose, SyncBody};
 use crate::node::catching_up;
 use crate::node::event::{Effect, Notice};
 use crate::node::host::Tables;
-use crate::node::replication::Answer;
+use crate::node::replication::{Answer, SyncWindow};
 use crate::sync::{Finished, SyncReport};
 use crate::table::Arrival;
 use crate::time::Millis;
@@ -27,17 +27,18 @@ impl<T: Tables> Node<T> {
     /// Does a bounded step of the responses to `to`. The driver calls this when there is room to
     /// send.
     pub fn answer_some(&mut self, to: Incarnation) -> Answer {
-        self.answer_some_of(to, |_| true)
+        self.answer_some_of(to, SyncWindow::UNLIMITED, |_| true)
     }
 
-    /// Does the same, but only for a table that `has_room` on the link. Returns [`Answer::Idle`] if
-    /// there is no such table.
+    /// Does the same, but only for a response that the link's `window` admits, and whose table
+    /// `has_room` in the send queue. Returns [`Answer::Idle`] if there is no such response.
     pub fn answer_some_of(
         &mut self,
         to: Incarnation,
+        window: SyncWindow,
         has_room: impl Fn(TableId) -> bool,
     ) -> Answer {
-        self.replication.answer_step(&self.cx, to, has_room)
+        self.replication.answer_step(&self.cx, to, window, has_room)
     }
 
     /// Does a bounded step of the syncs whose responses are complete. `None` when no work is left.

@@ -1,0 +1,56 @@
+//! Sync responses on a link whose window is full or small.
+
+use crate::memory::{Memory, NOW, peer};
+use crate::peers::{begun, links, receives};
+use tombolo_core::{
+    Answer, Ask, Change, Declaration, Message, Node, Purpose, SyncBody, SyncWindow, Tables,
+};
+
+const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
+
+/// Returns a node whose empty peer has requested a table with `count` values of 1,000 bytes.
+fn responder(count: u32) -> Node<Memory> {
+    let mut node = begun();
+    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    for key in 0..count {
+        let put = Change::Put { value: &[7; 1_000], expires: None, owner: None };
+        node.tables().with(table, |table| _ = table.write(NOW, &key.to_be_bytes(), put));
+    }
+    links(&mut node, &peer());
+    let (seen, rest, live_beyond, sums, reclaimed) = Default::default();
+    let ask = Ask { seen, rest, live_beyond, sums, reclaimed, purpose: Purpose::Join };
+    receives(&mut node, &peer(), Message::Sync { table, session: 1, body: SyncBody::Ask(ask) });
+    node
+}
+
+/// Takes all steps that `window` admits. Returns the number of keys in each chunk.
+fn chunks(node: &mut Node<Memory>, window: SyncWindow) -> Vec<usize> {
+    let mut chunks = Vec::new();
+    loop {
+        match node.answer_some_of(peer().incarnation(), window, |_| true) {
+            Answer::Idle => return chunks,
+            Answer::Send(Message::Sync { body: SyncBody::Chunk(chunk), .. }) => {
+                chunks.push(chunk.keys.len());
+            }
+            Answer::Walked | Answer::Send(_) => {}
+        }
+    }
+}
+
+#[test]
+fn a_small_response_ends_although_the_window_is_full() {
+    let mut node = responder(3);
+    assert_eq!(chunks(&mut node, FULL).iter().sum::<usize>(), 3);
+    assert!(node.asking_peers().is_empty());
+}
+
+#[test]
+fn a_large_response_waits_for_the_window_and_keeps_to_its_chunk_size() {
+    let mut node = responder(20);
+    let mut sent = chunks(&mut node, FULL);
+    assert!((8..12).contains(&sent.iter().sum::<usize>()), "8 KiB, in whole chunks: {sent:?}");
+    sent.extend(chunks(&mut node, SyncWindow { is_full: false, ..FULL }));
+    assert_eq!(sent.iter().sum::<usize>(), 20);
+    assert_eq!(sent.iter().max(), Some(&4));
+    assert!(node.asking_peers().is_empty());
+}
