@@ -3,7 +3,7 @@
 use super::Node;
 use crate::backup::BackupError;
 use crate::model::error::WriteError;
-use crate::snapshot::Keeper;
+use crate::snapshot::{Keeper, unsaved_writes};
 use crate::table::RawTable;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,9 +69,9 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
     table.insert(b"mine", b"value", None).unwrap();
     let keeper = node.snapshots.as_ref().unwrap();
     keeper.save(node.engine()).await;
-    assert!(!keeper.status().tables.contains_key("t"));
+    assert_eq!(unsaved_writes(Some(keeper), &table), 1);
     node.leave().await;
-    assert!(keeper.status().tables.contains_key("t"));
+    assert_eq!(unsaved_writes(Some(keeper), &table), 0);
 }
 
 #[tokio::test]
@@ -80,8 +80,10 @@ async fn a_zonal_table_is_saved_while_it_lacks_writes_of_another_site() {
     let zonal = Declaration { consistency: crate::Consistency::Zonal, ..Declaration::default() };
     let (_source, node, _table) = catching_up(dir.path(), zonal).await;
     let keeper = node.snapshots.as_ref().unwrap();
+    // The table was saved when it opened, before it had the write of the other site.
+    let first = keeper.status().tables.get("t").map_or(0, |snapshot| snapshot.bytes);
     keeper.save(node.engine()).await;
-    assert!(keeper.status().tables.contains_key("t"));
+    assert!(keeper.status().tables["t"].bytes > first);
 }
 
 #[tokio::test]
