@@ -65,6 +65,7 @@ impl Director {
         let is_filled = |path: &_| drive.damage(path, |bytes| !bytes.is_empty());
         let files = drive.files().into_iter().filter(|path| is_filled(path.as_path()));
         let path = chance::pick(files).expect("a voter has files");
+        let intact = drive.damage(&path, |bytes| bytes.clone());
         drive.damage(&path, |bytes| {
             // The log is mostly zeros, which nobody reads.
             let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
@@ -79,11 +80,15 @@ impl Director {
         let strict = Path::new(DATA_DIR).join("strict");
         let disk = drive.mount(|_, _| Ok(()));
         tell_of(&[node], "what is damaged is removed");
-        // The node may have replaced the file meanwhile.
-        let _ = match path.starts_with(&strict) {
-            true => disk.remove_dir_all(&strict),
-            false => disk.remove_file(&path),
-        };
+        // The node may have replaced or removed the file meanwhile.
+        if path.starts_with(&strict) {
+            let _ = disk.remove_dir_all(&strict);
+        } else if path.ends_with("level") {
+            // The node's error says to copy this file from another node, and not to remove it.
+            drive.damage(&path, |bytes| *bytes = intact);
+        } else {
+            let _ = disk.remove_file(&path);
+        }
         disk.sync_dir(Path::new(DATA_DIR)).expect("the directory is there");
         self.mend(down).await;
         self.wait_until_whole().await;
