@@ -219,23 +219,21 @@ impl Leaders {
 
     /// Returns true if `peer` may serve a table without this node, or may be about to join a side
     /// that does.
-    pub(super) fn is_on_other_side(&self, peer: Incarnation) -> bool {
+    pub(super) fn is_on_other_side(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
         // A peer that waits in one table takes no clients, whatever it does in the other tables.
         let defers = self.tables.values().any(|led| led.merges.is_deferred_to_by(peer));
-        self.tables.values().any(|Led { leadership, merges, .. }| {
+        self.tables.values().any(|led| {
             // Such a peer counts for the side that it waits for, but not for two sides.
-            let serves = |it| merges.is_other_side(it, leadership) && !(defers && it == peer);
-            merges.merging().any(|it| it == peer) && merges.merging().any(serves)
+            let serves = |it| !(defers && it == peer);
+            led.merges.merging().any(|it| it == peer) && led.other_sides(cx).any(serves)
         })
     }
 
     /// Returns true if `peer` is in another site, while this node's site has two leaders of a zonal
     /// table.
     pub(super) fn is_between_sides(&self, cx: &Context<impl Tables>, peer: Incarnation) -> bool {
-        self.tables.values().any(|Led { table, leadership, merges, .. }| {
-            merges.merging().any(|it| merges.is_other_side(it, leadership))
-                && cx.is_far(*table, peer)
-        })
+        let has_two_sides = |led: &&Led| led.other_sides(cx).next().is_some();
+        self.tables.values().filter(has_two_sides).any(|led| cx.is_far(led.table, peer))
     }
 
     /// Returns true if this node waits for a merge, while another side serves the table. With
@@ -316,6 +314,16 @@ impl Leaders {
 }
 
 impl Led {
+    /// The merging peers that belong to another side of a network partition.
+    ///
+    /// A table that is created while the node runs opens on one node after the other. That is no
+    /// partition, so the first merges of such a table must not cost a node its majority.
+    fn other_sides(&self, cx: &Context<impl Tables>) -> impl Iterator<Item = Incarnation> {
+        let Led { table, leadership, merges, .. } = self;
+        let is_new = move |peer| merges.was_met_while_closed(peer) && cx.catalog[*table].is_late;
+        merges.merging().filter(move |it| merges.is_other_side(*it, leadership) && !is_new(*it))
+    }
+
     fn send(&self, to: Incarnation, body: AtomicMessage, effects: &mut Effects) {
         effects.send(to, Message::Atomic { table: self.table, body });
     }

@@ -161,7 +161,12 @@ impl PeerMerges {
 
     /// Returns true if this node has never had a leader, and waits for its merge with `peer`.
     pub(super) fn awaits_first_merge(&self, peer: Incarnation) -> bool {
-        !self.has_joined_side && self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
+        !self.has_joined_side && self.was_met_while_closed(peer)
+    }
+
+    /// Returns true if `peer` is merging, and this node's copy was not open when the two met.
+    pub(super) fn was_met_while_closed(&self, peer: Incarnation) -> bool {
+        self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
     }
 
     /// Forgets a peer that no longer replicates the table with this node.

@@ -78,6 +78,7 @@
 //! | `told N` | tests that the watchers on N have read all changes, and have the visible table |
 //! | `stopped N`, `runs N` | tests that the latest process of N has ended, or runs |
 //! | `links N COUNT`, `members N COUNT` | tests the number of linked nodes, or other members |
+//! | `other-side N COUNT` | tests the number of linked nodes that N puts on another side |
 //! | `missing N COUNT` | tests the number of linked nodes with which the table is not synced yet |
 //! | `acked N`, `waiting N` | tests that all links have acknowledged the last write of N, or not |
 //! | `fails COMMAND` | tests that a command is refused, or that its test fails |

@@ -8,7 +8,7 @@ use crate::world::World;
 use tombolo_core::{Budget, TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const WORDS: [&str; 26] = [
+pub(super) const WORDS: [&str; 27] = [
     "expect",
     "siblings",
     "tombstones",
@@ -30,6 +30,7 @@ pub(super) const WORDS: [&str; 26] = [
     "runs",
     "links",
     "members",
+    "other-side",
     "missing",
     "acked",
     "waiting",
@@ -84,6 +85,11 @@ fn see_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
         "released" => "a peer that needs it".to_string(),
         "links" => world.network.peers(process).len().to_string(),
         "members" => world.procs[process].node.members().others().count().to_string(),
+        "other-side" => {
+            let node = &world.procs[process].node;
+            let linked = node.liveness().linked();
+            linked.filter(|peer| node.is_on_other_side(peer.incarnation())).count().to_string()
+        }
         "tombstones" => of_table(world, process, |t| t.tombstones()).to_string(),
         "records" => of_table(world, process, |t| t.len()).to_string(),
         "alarms" => of_table(world, process, |t| t.alarms()).to_string(),

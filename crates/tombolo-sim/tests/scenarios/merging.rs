@@ -106,6 +106,41 @@ fn a_restarted_node_does_not_stop_the_leader_that_lacks_its_snapshot() {
     scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}"));
 }
 
+/// Node 2 opens a new table, and has merged with one peer before the other peer has synced with
+/// node 2. If the slow peer counted as another side, a new table could cost node 2 its majority.
+#[test]
+fn a_new_table_puts_no_peer_on_another_side() {
+    for slow in [0, 1] {
+        let script = format!(
+            "separate-pieces
+            declare policy=newest consistency=ordered
+            start all \n link all \n wait 100 \n drop 0 \n wait 100
+            cut 0 2 \n cut 1 2 \n wait 200
+            create 0 \n wait 100 \n put 0 k v \n wait 50
+            heal 2 0 \n link 2 0 \n heal 2 1 \n link 2 1
+            hold 2 {slow} pieces 900
+            wait 200
+            open 2
+            other-side 2 0
+            whole"
+        );
+        scenario(3, &script);
+    }
+}
+
+#[test]
+fn two_sides_that_have_written_do_not_count_each_other_during_their_merge() {
+    let script = "claim 0 k v
+        claim 1 j v
+        wait 50
+        hold 1 2 messages 500
+        heal 0 1
+        wait 300
+        other-side 1 1
+        ";
+    scenario(3, &format!("{PARTITION}{script}{ONE_LEADER}\nother-side 1 0"));
+}
+
 /// The nodes 0 and 1 were cut off separately, and merge with each other first.
 #[test]
 fn two_nodes_that_have_missed_writes_do_not_end_each_others_wait() {

@@ -67,7 +67,7 @@ impl<T: Tables> Node<T> {
     /// merge of the two sides has not ended. The peer must not count for a majority, because each
     /// side may have a leader of its own.
     pub fn is_on_other_side(&self, peer: Incarnation) -> bool {
-        self.leaders.is_on_other_side(peer)
+        self.leaders.is_on_other_side(&self.cx, peer)
     }
 
     /// Returns true if the linked `peer` is in another site, while two sides of this node's site
