@@ -25,7 +25,7 @@ impl TableCopy {
     /// Creates the empty copy of the process `me`.
     pub fn new(me: Incarnation) -> TableCopy {
         let (store, reader) = Records::open(Order::Hashed, 1);
-        let declared = Declaration::default();
+        let declared = Declaration::last_writer_wins();
         let limits = Limits::default();
         TableCopy { table: Table::new(me, store, limits, &declared, Epochs::default()), reader }
     }

@@ -22,7 +22,7 @@ pub fn play(options: &Fill) -> Result<()> {
     let table = runtime.block_on(async {
         let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
         // The table keeps the node running after this block has dropped it.
-        let declaration = Declaration { kind, ..Declaration::default() };
+        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
         Ok::<_, anyhow::Error>(node.raw_table_with("table", declaration).await?)
     })?;
     // The memory of the empty node does not count.

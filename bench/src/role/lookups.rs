@@ -93,7 +93,7 @@ pub fn play(options: &Lookups) -> Result<()> {
         )
     })?;
     let table = |name, kind| {
-        let declaration = Declaration { kind, ..Declaration::default() };
+        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
         runtime.block_on(node.raw_table_with(name, declaration))
     };
     let subjects: [Box<dyn Subject>; 4] = [

@@ -161,7 +161,7 @@ pub(crate) async fn record_numbers(node: &Node) -> Result<(), OperationError> {
         let logged = node.admin().strict_table_of(number);
         let present = recorded(node, number).unwrap_or_else(|| usual_name(number));
         let Some(name) = logged.filter(|name| *name != present) else { continue };
-        let numbers = declare(node, NUMBERS, Declaration::default(), PATIENCE).await?;
+        let numbers = declare(node, NUMBERS, Declaration::last_writer_wins(), PATIENCE).await?;
         numbers.accept_writes_when_full();
         numbers.insert(number.to_string().as_bytes(), name.as_bytes(), None)?;
     }

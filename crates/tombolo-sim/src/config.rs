@@ -252,7 +252,7 @@ impl Config {
             nodes,
             sites: 1,
             keys: 4,
-            tables: vec![Declaration::default()],
+            tables: vec![Declaration::last_writer_wins()],
             values: Vec::new(),
             steps: 0,
             crashes: false,
@@ -371,7 +371,7 @@ fn some_declaration(rng: &mut Rng) -> Declaration {
         } else {
             Consistency::Eventual
         },
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     if kind == Kind::Bag && matches!(declaration.policy, Policy::Resolve(_)) {
         declaration.policy = Policy::Newest;

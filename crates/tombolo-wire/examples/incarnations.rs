@@ -19,7 +19,7 @@ fn incarnation(number: u64) -> Incarnation {
 
 fn table(me: Incarnation) -> Table<BTreeStore> {
     let store = BTreeStore::default();
-    let declaration = Declaration::default();
+    let declaration = Declaration::last_writer_wins();
     let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
     table.set_wall(NOW);
     table

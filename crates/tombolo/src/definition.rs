@@ -25,7 +25,7 @@ const SAMPLE: usize = 64;
 const fn typed(kind: Kind) -> Declaration {
     Declaration {
         kind,
-        policy: Policy::LastWriterWins,
+        policy: Policy::Newest,
         owner_down: OwnerDown::Keep,
         merge: Merge::Auto,
         ttl: None,
@@ -303,7 +303,6 @@ impl Opens for Database {
     type Value = ();
     const USUAL: Declaration = {
         let mut usual = typed(Kind::Set);
-        std::mem::forget(std::mem::replace(&mut usual.policy, Policy::Newest));
         usual.consistency = Consistency::Ordered;
         usual.encoding = Encoding::Bytes;
         usual

@@ -100,7 +100,7 @@ fn member(id: NodeId) -> Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
     let [a, _b] = pair().await;
-    let table = a.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = a.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     let message = |message: Message| {
         let mut frame = Vec::new();
         encode_message(&mut frame, &message);
@@ -122,7 +122,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
             Lane::Data,
             message(Message::Declare {
                 name: "t\u{1}1\u{1}1".to_owned(),
-                declaration: Declaration::default(),
+                declaration: Declaration::last_writer_wins(),
                 epochs: Epochs::default(),
             }),
         ),
@@ -207,7 +207,7 @@ async fn an_insider_cannot_take_the_names_of_living_nodes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let [a, b] = pair().await;
-    let table = a.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = a.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     until("both have the table", || b.raw_table("t").is_some()).await;
     let mut insider = Insider::link(&a, "insider").await.unwrap();
     let id = TableId::of("t");
@@ -222,7 +222,7 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
     let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
     let declare = Message::Declare {
         name: "t".to_owned(),
-        declaration: Declaration::default(),
+        declaration: Declaration::last_writer_wins(),
         epochs: Epochs::default(),
     };
     let write = |out: &mut Vec<u8>| {

@@ -64,7 +64,7 @@ pub struct Tables {
 impl Tables {
     /// Opens both tables.
     pub async fn open(node: &Node) -> Result<Tables> {
-        let raw = node.raw_table_with("bytes", Declaration::default());
+        let raw = node.raw_table_with("bytes", Declaration::last_writer_wins());
         let (typed, raw) = tokio::try_join!(node.open("bench"), raw)?;
         Ok(Tables { typed, raw })
     }

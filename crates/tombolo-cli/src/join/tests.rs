@@ -10,7 +10,7 @@ fn table(name: &str) -> TableStatus {
         declaration: Declaration {
             policy: Policy::Newest,
             merge: Merge::Hold,
-            ..Declaration::default()
+            ..Declaration::last_writer_wins()
         },
         records: 1_200,
         writable: true,

@@ -57,7 +57,7 @@ fn the_commands_for_records_show_and_take_json() {
 #[test]
 fn ordered_tables_and_bags_show_and_take_json() {
     let (daemon, program, runtime) = beside();
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
+    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
     let seats =
         program.open::<Table<(String, u32), String>>(Definition::declared("seats", ordered));
     let seats = runtime.block_on(seats).unwrap();

@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_time_to_live_beats_none_and_every_shorter_one() {
         let fresh = Epochs::default();
-        let lasting = |ttl| Declaration { ttl, ..Declaration::default() };
+        let lasting = |ttl| Declaration { ttl, ..Declaration::last_writer_wins() };
         let mut shorter = lasting(None);
         for seconds in 1..20 {
             let longer = lasting(Some(core::time::Duration::from_secs(seconds)));

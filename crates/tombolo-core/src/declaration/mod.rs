@@ -40,7 +40,7 @@ pub struct Declaration {
 }
 
 impl Default for Declaration {
-    /// The default: a `set` with `last_writer_wins`, whose records stay when their owner is down.
+    /// The default: a `set` with the policy `newest`, whose records stay when their owner is down.
     fn default() -> Declaration {
         Declaration {
             kind: Kind::default(),
@@ -241,7 +241,14 @@ impl Declaration {
     /// Returns the declaration of a new database: a table that
     /// [takes collections](Declaration::takes_collections).
     pub fn database(consistency: Consistency) -> Declaration {
-        Declaration { policy: Policy::Newest, consistency, ..Declaration::default() }
+        Declaration { consistency, ..Declaration::default() }
+    }
+
+    /// Returns the default declaration with the policy `last_writer_wins`, under which a delete
+    /// leaves a tombstone and beats every earlier write.
+    #[doc(hidden)]
+    pub fn last_writer_wins() -> Declaration {
+        Declaration { policy: Policy::LastWriterWins, ..Declaration::default() }
     }
 
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.

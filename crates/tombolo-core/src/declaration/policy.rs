@@ -15,10 +15,10 @@ use core::str::FromStr;
 pub enum Policy {
     /// The latest write or delete wins, by the writer's clock. Every node breaks a tie in the same
     /// way.
-    #[default]
     LastWriterWins,
     /// The value that was written last, by the writer's clock, is read and stays. A delete removes
-    /// only what its writer saw.
+    /// only what its writer saw. This is the default.
+    #[default]
     Newest,
     /// Differing values are all kept and the newest is read, with an alarm until a client writes
     /// the key.

@@ -326,7 +326,7 @@ mod tests {
     use crate::table::Limits;
 
     fn table(limits: Limits) -> Table<BTreeStore> {
-        let declaration = Declaration::default();
+        let declaration = Declaration::last_writer_wins();
         Table::new(Incarnation(1), BTreeStore::default(), limits, &declaration, Epochs::default())
     }
 

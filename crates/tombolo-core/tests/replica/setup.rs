@@ -48,7 +48,7 @@ impl Setup {
             policy,
             owner_down: if self.hides { OwnerDown::Hide } else { OwnerDown::Keep },
             ttl: Some(Duration::from_millis(1_000 + u64::from(epoch))),
-            ..Declaration::default()
+            ..Declaration::last_writer_wins()
         }
     }
 

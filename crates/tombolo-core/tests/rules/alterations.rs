@@ -90,7 +90,10 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
     let before = put(&mut table(PEER), b"before");
     let mut table = table(ME);
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    table.adopt(&Declaration::default(), Epochs::default().after(&newest).expect("the first"));
+    table.adopt(
+        &Declaration::last_writer_wins(),
+        Epochs::default().after(&newest).expect("the first"),
+    );
     table.write(Millis(1), b"key", Change::Put { value: b"after", expires: None, owner: None });
     table.attach(PEER);
     table.on_attach(PEER, 0);
@@ -104,11 +107,14 @@ fn a_write_after_an_alteration_wins_over_a_later_one_from_before_it() {
 #[test]
 fn a_delete_after_the_last_writer_has_ceased_to_win_removes_an_older_write_of_that_time() {
     let mut table = table(ME);
-    table.adopt(&Declaration::default(), Epochs::default());
+    table.adopt(&Declaration::last_writer_wins(), Epochs::default());
     let older = put(&mut self::table(PEER), b"older");
     table.write(NOW.plus(1), b"key", Change::Put { value: b"newer", expires: None, owner: None });
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    table.adopt(&newest, Epochs::default().after(&Declaration::default()).expect("the first"));
+    table.adopt(
+        &newest,
+        Epochs::default().after(&Declaration::last_writer_wins()).expect("the first"),
+    );
     table.write(NOW.plus(2), b"key", Change::Delete);
     table.attach(PEER);
     table.on_attach(PEER, 0);

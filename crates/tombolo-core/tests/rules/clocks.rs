@@ -35,7 +35,7 @@ fn a_node_that_was_stopped_last_removes_only_its_own_values_until_it_has_met_ano
     let settings = Settings::new(me(), "me:1".into());
     let forget_after = settings.forget_after;
     let mut node = Node::new(settings, Memory::default(), NOW);
-    let declaration = Declaration::default();
+    let declaration = Declaration::last_writer_wins();
     let epochs = Epochs::default();
     let (table, _) = node.restore(NOW, "t", declaration, epochs, &[said_goodbye]).unwrap();
     let expires = Some(NOW.plus(1));
@@ -80,7 +80,7 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
     let hiding = Declaration {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     let (table, _) = node.create(NOW, "t", hiding).unwrap();
     let change = Change::Put { value: b"v", expires: None, owner: Some(peer().incarnation()) };
@@ -99,7 +99,7 @@ fn records_go_with_their_owner_although_no_clock_is_known() {
 #[test]
 fn a_node_that_knows_members_and_none_of_their_clocks_removes_no_expired_value() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
     let change = Change::Put { value: b"v", expires: Some(NOW), owner: None };
     node.tables().with(table, |table| table.write(NOW, b"k", change).is_some());
     let values_left = |node: &Node<Memory>| {

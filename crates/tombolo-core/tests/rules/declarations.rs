@@ -15,7 +15,7 @@ fn hears(node: &mut Node<Memory>, declaration: &Declaration, epochs: &Epochs) ->
 }
 
 fn sorted() -> Declaration {
-    Declaration { kind: Kind::OrderedSet, ..Declaration::default() }
+    Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() }
 }
 
 /// The tables that the peer is told of.
@@ -78,7 +78,7 @@ fn another_kind_is_a_mismatch() {
     let mut node = linked();
     let in_use = Epochs::from_past(Vec::new(), true).unwrap();
     hears(&mut node, &sorted(), &in_use);
-    let other = Declaration::default();
+    let other = Declaration::last_writer_wins();
     let effects = hears(&mut node, &other, &in_use);
     let [Notice::Mismatch(mismatch)] = notices(&effects)[..] else { panic!("{effects:?}") };
     assert_eq!((&mismatch.ours, &mismatch.theirs), (&sorted(), &other));
@@ -94,7 +94,7 @@ fn another_kind_is_a_mismatch() {
 fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let mut node = linked();
     node.create(NOW, "t", sorted()).unwrap();
-    let other = Declaration::default();
+    let other = Declaration::last_writer_wins();
     let in_use = Epochs::from_past(Vec::new(), true).unwrap();
     let effects = hears(&mut node, &other, &in_use);
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
@@ -121,9 +121,9 @@ fn an_invalid_declaration_is_refused() {
 #[test]
 fn a_new_peer_hears_of_dropped_tables_first() {
     let mut node = Node::new(Settings::new(me(), "me:1".into()), Memory::default(), NOW);
-    node.create(NOW, "t", Declaration::default()).unwrap();
+    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
     node.drop_table("t").unwrap();
-    node.create(NOW, "t", Declaration::default()).unwrap();
+    node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
     let effects =
         node.handle(NOW, Event::Linked { peer: peer(), site: String::new(), members: Vec::new() });
     let dropped = Message::Dropped(vec![Dropped { name: "t".into(), generations: 1 }]);
@@ -142,7 +142,7 @@ fn a_peer_cannot_declare_tables_without_end() {
     let mut refused = 0;
     for number in 0..32_768 + 8 {
         let name = format!("t{number}");
-        let declaration = Declaration::default();
+        let declaration = Declaration::last_writer_wins();
         let message = Message::Declare { name, declaration, epochs: Epochs::default() };
         let effects = node.handle(NOW, Event::Received { from: peer().incarnation(), message });
         let is_refusal = |notice: &&&Notice| matches!(notice, Notice::Refused { .. });
@@ -163,7 +163,7 @@ fn a_table_stays_closed_while_the_declaration_of_a_peer_gives_way() {
         let used = Epochs::from_past(Vec::new(), true).unwrap();
         node.restore(NOW, "t", sorted(), used, &[]).unwrap();
         let epochs = Epochs::from_past(Vec::new(), in_use).unwrap();
-        hears(&mut node, &Declaration::default(), &epochs);
+        hears(&mut node, &Declaration::last_writer_wins(), &epochs);
         node.table_views().iter().all(|view| view.writable)
     };
     assert!(opens(true) && !opens(false));

@@ -11,7 +11,7 @@ const NOW: Millis = Millis(1_000_000);
 const KEY: &[u8] = b"account";
 
 fn table(me: Incarnation, peer: Incarnation) -> Table<BTreeStore> {
-    let declaration = Declaration::default();
+    let declaration = Declaration::last_writer_wins();
     let store = BTreeStore::default();
     let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
     table.set_wall(NOW);

@@ -11,7 +11,7 @@ const FULL: SyncWindow = SyncWindow { is_full: true, chunk_bytes: 4_000 };
 /// Returns a node whose empty peer has requested a table with `count` values of 1,000 bytes.
 fn responder(count: u32) -> Node<Memory> {
     let mut node = begun();
-    let (table, _) = node.create(NOW, "t", Declaration::default()).unwrap();
+    let (table, _) = node.create(NOW, "t", Declaration::last_writer_wins()).unwrap();
     for key in 0..count {
         let put = Change::Put { value: &[7; 1_000], expires: None, owner: None };
         node.tables().with(table, |table| _ = table.write(NOW, &key.to_be_bytes(), put));

@@ -137,7 +137,7 @@ fn member(name: &str, is_self: bool) -> MemberStatus {
 fn table(name: &str) -> TableStatus {
     build!(TableStatus {
         name: name.into(),
-        declaration: Declaration::default(),
+        declaration: Declaration::last_writer_wins(),
         records: 7,
         bytes: 700,
         tombstones: 1,
@@ -247,7 +247,7 @@ fn full_status() -> Status {
         ttl: Some(Duration::from_millis(5)),
         consistency: tombolo::Consistency::Ordered,
         max_memory: Some(300),
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     status.paths = vec![build!(PathStatus { peer: "a".into(), problem: "b".into() })];
     status.downs = vec![

@@ -12,7 +12,7 @@ use crate::declare::{PATIENCE, declare};
 /// Opens one of these tables, or creates it. They are `eventual`, so that a node can change them
 /// without a leader.
 pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failure> {
-    declare(node, name, Declaration::default(), PATIENCE).await.map_err(failure::of_create)
+    declare(node, name, Declaration::last_writer_wins(), PATIENCE).await.map_err(failure::of_create)
 }
 
 /// Fails while this node may lack records of one of these tables. Others can be served before.

@@ -25,7 +25,8 @@ fn a_program_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_its_pro
         seats.put(b"a", name, None).unwrap();
         b"seated".to_vec()
     });
-    let seats = runtime.block_on(program.raw_table_with("seats", Declaration::default())).unwrap();
+    let seats =
+        runtime.block_on(program.raw_table_with("seats", Declaration::last_writer_wins())).unwrap();
     until("all are linked", || servers.iter().all(|server| server.node.status().links.len() == 2));
 
     for mut client in servers.each_ref().map(Server::connect) {

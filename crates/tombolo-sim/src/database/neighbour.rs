@@ -25,7 +25,7 @@ impl Outbox for NoPeers {
 
 /// Writes to a new table under the same shortage. Returns the keys of `database` that must go.
 pub(super) fn displace(database: &SimWriter<'_>) -> Vec<Victim> {
-    let declaration = Declaration::default();
+    let declaration = Declaration::last_writer_wins();
     let (store, reader) = SimStore::open(true);
     let limits = database.table.limits().to_owned();
     let mut table = Table::new(database.table.me(), store, limits, &declaration, Epochs::default());

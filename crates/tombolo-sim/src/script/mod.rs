@@ -357,7 +357,7 @@ fn wait_until_down(world: &mut World, process: usize, slot: usize) -> Checked {
 
 /// Parses a declaration from words like `policy=newest`. The rest has its default.
 fn declaration(words: &[&str]) -> Declaration {
-    let mut declaration = Declaration::default();
+    let mut declaration = Declaration::last_writer_wins();
     for word in words {
         let (name, value) = word.split_once('=').expect("NAME=VALUE");
         let read = match name {

@@ -117,7 +117,7 @@ impl Subject for Ours {
     fn open(order: Order) -> (Ours, OursWriter) {
         let (store, reader) = Records::open(order, 0);
         let limits = Limits::default();
-        let declaration = Declaration::default();
+        let declaration = Declaration::last_writer_wins();
         let mut table = Table::new(ME, store, limits, &declaration, Epochs::default());
         table.attach(PEER);
         table.on_attach(PEER, 0);

@@ -126,8 +126,8 @@ proptest! {
         expires in prop::option::of(Just(DEADLINE)),
         declaration in prop::sample::select(vec![
             database(),
-            Declaration::default(),
-            Declaration { ttl: Some(std::time::Duration::from_secs(1)), ..Declaration::default() },
+            Declaration::last_writer_wins(),
+            Declaration { ttl: Some(std::time::Duration::from_secs(1)), ..Declaration::last_writer_wins() },
         ]),
     ) {
         let strings =

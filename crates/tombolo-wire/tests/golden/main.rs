@@ -169,7 +169,7 @@ fn declare(declaration: Declaration, past: Vec<Past>) -> Message {
 
 #[test]
 fn declare_by_default() {
-    let message = declare(Declaration::default(), Vec::new());
+    let message = declare(Declaration::last_writer_wins(), Vec::new());
     check(message, "12000000 02 05 7573657273 01 01 01 01 00 00 00 00 00 00 01");
 }
 
@@ -202,7 +202,7 @@ fn declare_with_everything() {
 fn every_kind_and_policy() {
     let kinds = [(Kind::Set, "01"), (Kind::OrderedSet, "02"), (Kind::Bag, "03")];
     for (kind, golden) in kinds {
-        let message = declare(Declaration { kind, ..Declaration::default() }, Vec::new());
+        let message = declare(Declaration { kind, ..Declaration::last_writer_wins() }, Vec::new());
         check(
             message,
             &format!("12000000 02 05 7573657273 {golden} 01 01 01 00 00 00 00 00 00 01"),
@@ -272,8 +272,10 @@ fn sync(body: SyncBody) -> Message {
 
 #[test]
 fn declare_zonal() {
-    let zonal =
-        Declaration { consistency: tombolo_core::Consistency::Zonal, ..Declaration::default() };
+    let zonal = Declaration {
+        consistency: tombolo_core::Consistency::Zonal,
+        ..Declaration::last_writer_wins()
+    };
     check(declare(zonal, Vec::new()), "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01");
 }
 

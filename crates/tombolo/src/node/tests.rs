@@ -17,7 +17,7 @@ async fn start() -> Node {
 #[tokio::test]
 async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
     let node = start().await;
-    node.raw_table_with("t", Declaration::default()).await.unwrap();
+    node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     // The keeper did not run, as if it were busy with other tables.
@@ -29,7 +29,7 @@ async fn a_drop_right_before_the_end_of_the_node_is_on_disk() {
 #[tokio::test]
 async fn a_handle_that_is_made_while_its_table_is_dropped_is_withdrawn() {
     let node = start().await;
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     node.admin().drop_table("t").await.unwrap();
     let late = table.without_node().with_node(Arc::clone(&node.handle));
     for key in 0..20u8 {
@@ -62,7 +62,7 @@ async fn catching_up(dir: &std::path::Path, declaration: Declaration) -> (Node, 
 #[tokio::test]
 async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (_source, node, table) = catching_up(dir.path(), Declaration::default()).await;
+    let (_source, node, table) = catching_up(dir.path(), Declaration::last_writer_wins()).await;
     assert_eq!(node.catching_up(), ["t"]);
     assert_eq!(node.backup(None).await.unwrap_err(), BackupError::CatchingUp { table: "t".into() });
 
@@ -77,7 +77,8 @@ async fn a_table_that_is_catching_up_is_saved_only_for_the_last_writes_of_its_no
 #[tokio::test]
 async fn a_zonal_table_is_saved_while_it_lacks_writes_of_another_site() {
     let dir = tempfile::tempdir().unwrap();
-    let zonal = Declaration { consistency: crate::Consistency::Zonal, ..Declaration::default() };
+    let zonal =
+        Declaration { consistency: crate::Consistency::Zonal, ..Declaration::last_writer_wins() };
     let (_source, node, _table) = catching_up(dir.path(), zonal).await;
     let keeper = node.snapshots.as_ref().unwrap();
     // The table was saved when it opened, before it had the write of the other site.

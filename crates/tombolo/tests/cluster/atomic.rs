@@ -218,7 +218,7 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
     let hide = Declaration {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     let mut tables = Vec::new();
     for node in &nodes {

@@ -181,7 +181,7 @@ async fn a_batch_that_is_refused_changes_nothing() {
 async fn objects_of_a_bag_go_together() {
     let a = start("a", &[]).await;
     let b = builder("b").join([a.status().address]).start().await.unwrap();
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
     let here = a.raw_table_with("bag", bag.clone()).await.unwrap();
     let there = b.raw_table_with("bag", bag).await.unwrap();
     for key in [b"k", b"l"] {

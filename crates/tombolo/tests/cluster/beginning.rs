@@ -19,7 +19,7 @@ const MOMENT: Duration = Duration::from_millis(500);
 async fn waits(node: &Node, cause: &str) {
     let late = node.wait_for_ready(MOMENT).await.unwrap_err();
     assert!(late.to_string().contains(cause), "{late}");
-    let declared = node.raw_table_with("t", Declaration::default());
+    let declared = node.raw_table_with("t", Declaration::last_writer_wins());
     assert!(tokio::time::timeout(Duration::from_millis(50), declared).await.is_err());
     let table = node.raw_table("t").unwrap();
     assert!(!table.is_writable() && table.insert(b"k", b"v", None).is_err());

@@ -30,7 +30,7 @@ pub async fn cluster(count: usize) -> (Vec<Node>, Vec<RawTable>) {
 }
 
 pub async fn tables(nodes: &[Node], name: &str) -> Vec<RawTable> {
-    declare(nodes, name, &Declaration::default()).await
+    declare(nodes, name, &Declaration::last_writer_wins()).await
 }
 
 pub async fn whole(nodes: &[Node]) {

@@ -259,7 +259,7 @@ async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     let a = start("n1", &[]).await;
     let eventual = Declaration::database(Consistency::Eventual);
     a.raw_table_with("default", eventual.clone()).await.unwrap();
-    a.raw_table_with("plain", Declaration::default()).await.unwrap();
+    a.raw_table_with("plain", Declaration::last_writer_wins()).await.unwrap();
     let b = start("n2", &[&a]).await;
     assert_eq!(b.open::<Database>("default").await.unwrap().raw().declaration(), eventual);
     let new = b.open::<Database>("shop").await.unwrap();

@@ -8,7 +8,7 @@ use tombolo::{Ack, CreateError, Declaration, Definition, Kind, Node, Policy, Tab
 use tombolo_world::{apply, simulated};
 
 fn of_kind(kind: Kind) -> Declaration {
-    Declaration { kind, ..Declaration::default() }
+    Declaration { kind, ..Declaration::last_writer_wins() }
 }
 
 /// Declares a table differently on two nodes at the same time. Returns the table of the node whose
@@ -34,7 +34,8 @@ async fn race(nodes: &[Node], name: &str, declared: [Declaration; 2]) -> RawTabl
 async fn of_two_declarations_at_one_moment_one_holds_and_the_other_caller_is_told() {
     let (nodes, _) = cluster(3).await;
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
-    let minute = Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::default() };
+    let minute =
+        Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::last_writer_wins() };
     let pairs = [
         [newest.clone(), minute.clone()],
         [minute, newest],
@@ -87,7 +88,8 @@ async fn tables_that_cannot_be_one_are_named_and_hold_up_nobody() {
 async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
     let node = start("n1", &[]).await;
     node.open::<Table<u8, u8>>("t").await.unwrap();
-    let minute = Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::default() };
+    let minute =
+        Declaration { ttl: Some(Duration::from_secs(60)), ..Declaration::last_writer_wins() };
     let refused = node
         .open::<Table<u8, u8>>(Definition::declared("t", minute.clone()))
         .await
@@ -100,7 +102,7 @@ async fn a_declaration_that_can_be_altered_is_refused_with_that_advice() {
         node.raw_table_with("t", of_kind(Kind::OrderedSet)).await.unwrap_err().to_string();
     assert!(refused.contains("another name"), "{refused}");
 
-    let odd = Declaration { ttl: Some(Duration::from_nanos(1)), ..Declaration::default() };
+    let odd = Declaration { ttl: Some(Duration::from_nanos(1)), ..Declaration::last_writer_wins() };
     let refused = node.raw_table_with("odd", odd).await.unwrap_err().to_string();
     assert!(refused.contains("whole milliseconds, not 1ns"), "{refused}");
 }
@@ -136,7 +138,7 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
     for hours in 1..8 {
         let ttl = Some(Duration::from_secs(hours * 3_600));
         let name = format!("t{hours}");
-        let expiring = Declaration { ttl, ..Declaration::default() };
+        let expiring = Declaration { ttl, ..Declaration::last_writer_wins() };
         nodes[0].open::<Table<u8, u8>>(Definition::declared(&name, expiring)).await.unwrap();
         tables.push(nodes[1].open::<Table<u8, u8>>(&name).await.unwrap());
     }

@@ -59,7 +59,7 @@ struct Hooked {
 async fn hooked(consistency: Consistency) -> Hooked {
     let (gate, opened) = unbounded_channel::<()>();
     let opened = tokio::sync::Mutex::new(opened);
-    let declaration = move || Declaration { consistency, ..Declaration::default() };
+    let declaration = move || Declaration { consistency, ..Declaration::last_writer_wins() };
     let first = start("n1", &[]).await;
     let second = builder("n2").join([first.status().address]).on_node_down(async move |down| {
         let _ = opened.lock().await.recv().await;
@@ -134,7 +134,7 @@ async fn a_hook_spares_a_new_record_that_has_not_arrived_yet() {
 #[apply(simulated)]
 async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
     let mut nodes = three().await;
-    let mut tables = open(&nodes, &Declaration::default()).await;
+    let mut tables = open(&nodes, &Declaration::last_writer_wins()).await;
     tables.iter().for_each(|it| it.remove_when_down(|node, key, _| key.starts_with(node)));
     let rooms = nodes[0].open::<Bag<String, String>>("rooms").await.unwrap();
     rooms.remove_when_down(|node, _, member| member == node);
@@ -152,7 +152,7 @@ async fn records_that_name_a_node_go_with_it_whoever_wrote_them() {
 #[apply(simulated)]
 async fn a_node_that_is_cut_off_removes_no_records_of_the_others() {
     let nodes = three().await;
-    let tables = open(&nodes, &Declaration::default()).await;
+    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -172,7 +172,7 @@ async fn an_object_that_two_nodes_added_stays_when_the_later_one_goes() {
         kind: Kind::Bag,
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     let mut rooms = Vec::new();
     for node in &nodes {
@@ -197,7 +197,7 @@ async fn of_two_equal_sides_only_one_removes() {
     let first = start("n1", &[]).await;
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
-    let tables = open(&nodes, &Declaration::default()).await;
+    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -264,10 +264,12 @@ async fn a_procedure_that_a_hook_calls_spares_what_the_node_wrote_after_its_retu
                 [b"old", b"new"].map(|key| u8::from(at.delete(key).is_ok())).into()
             });
         }
-        let table = nodes[1].raw_table_with("homes", Declaration::default()).await.unwrap();
+        let table =
+            nodes[1].raw_table_with("homes", Declaration::last_writer_wins()).await.unwrap();
         let visit = async |key: &[u8]| {
             let third = start("n3", &[&nodes[1]]).await;
-            let theirs = third.raw_table_with("homes", Declaration::default()).await.unwrap();
+            let theirs =
+                third.raw_table_with("homes", Declaration::last_writer_wins()).await.unwrap();
             theirs.insert(key, b"n3", None).unwrap();
             until("the record has arrived", || table.get(key).is_some()).await;
             third
@@ -321,7 +323,7 @@ async fn no_write_of_a_hooks_task_harms_what_the_node_wrote_after_its_return() {
     {
         let (hooked, mut told) = passing_on(builder(name)).await;
         let open = async |node: &Node| {
-            let declaration = Declaration { consistency, ..Declaration::default() };
+            let declaration = Declaration { consistency, ..Declaration::last_writer_wins() };
             let table: Sessions = node
                 .open::<Table<_, _>>(Definition::declared("sessions", declaration))
                 .await
@@ -358,7 +360,7 @@ async fn the_value_of_a_hook_loses_against_a_new_record_that_has_not_arrived_yet
     let (first, mut told) = passing_on(builder("n1")).await;
     let nodes = [start("n2", &[&first]).await, first];
     whole(&nodes).await;
-    let tables = open(&nodes, &Declaration::default()).await;
+    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
     let map =
         async |node: &Node| node.open::<Database>("db").await.unwrap().map::<String, u32>("map");
     let maps = [map(&nodes[0]).await, map(&nodes[1]).await];
@@ -426,7 +428,7 @@ async fn the_hook_is_called_for_a_predecessor_that_only_a_peer_knows() {
 #[apply(simulated)]
 async fn a_majority_that_forms_later_removes_the_records_of_a_silent_node() {
     let nodes = three().await;
-    let tables = open(&nodes, &Declaration::default()).await;
+    let tables = open(&nodes, &Declaration::last_writer_wins()).await;
     for (node, table) in nodes.iter().zip(&tables) {
         table.remove_when_down(|node, key, _| key.starts_with(node));
         table.insert(node.name(), &1).await.unwrap();
@@ -487,10 +489,10 @@ async fn power_cut(declaration: Declaration, by_hook: bool) {
 #[apply(simulated)]
 async fn records_of_ended_processes_do_not_return_from_snapshots() {
     tokio::join!(
-        power_cut(Declaration::default(), true),
-        power_cut(Declaration::default(), false),
+        power_cut(Declaration::last_writer_wins(), true),
+        power_cut(Declaration::last_writer_wins(), false),
         power_cut(
-            Declaration { consistency: Consistency::Ordered, ..Declaration::default() },
+            Declaration { consistency: Consistency::Ordered, ..Declaration::last_writer_wins() },
             false
         ),
     );

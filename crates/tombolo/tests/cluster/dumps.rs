@@ -123,7 +123,7 @@ async fn a_node_without_the_table_says_so() {
     // attempts make both likely.
     for number in 0..20 {
         let name = format!("t{number}");
-        let table = a.raw_table_with(&name, Declaration::default()).await.unwrap();
+        let table = a.raw_table_with(&name, Declaration::last_writer_wins()).await.unwrap();
         match table.remote_dump("b", PATIENCE).await {
             Ok(records) => assert!(records.is_empty()),
             Err(DumpError::UnknownTable { node, table }) => {

@@ -13,7 +13,7 @@ use tombolo::{
 };
 
 fn of_kind(kind: Kind) -> Declaration {
-    Declaration { kind, ..Declaration::default() }
+    Declaration { kind, ..Declaration::last_writer_wins() }
 }
 
 /// Writes a record as a tool does.
@@ -177,7 +177,7 @@ async fn a_table_keeps_its_encoding() {
     let kept = || builder("a").data_dir(dir.path()).start();
     let node = kept().await.unwrap();
     node.open::<Table<u8, u8>>("typed").await.unwrap();
-    node.raw_table_with("bytes", Declaration::default()).await.unwrap();
+    node.raw_table_with("bytes", Declaration::last_writer_wins()).await.unwrap();
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     node.admin().alter("typed", newest.clone()).await.unwrap();
     node.open::<Table<u8, u8>>(Definition::declared("typed", newest.clone())).await.unwrap();
@@ -189,7 +189,7 @@ async fn a_table_keeps_its_encoding() {
     for error in errors {
         assert!(error.to_string().contains("open it as it was created"), "{error}");
     }
-    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
+    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
     assert!(node.admin().alter("bytes", typed).await.is_err());
 
     let other = start("b", &[]).await;

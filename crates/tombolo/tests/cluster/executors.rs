@@ -55,7 +55,7 @@ macro_rules! each {
 }
 
 fn call_tables(node: &Node, consistency: Consistency) {
-    let declaration = Declaration { consistency, ..Declaration::default() };
+    let declaration = Declaration { consistency, ..Declaration::last_writer_wins() };
     let name = format!("table-{consistency}");
     let table =
         block_on(node.open::<Table<u32, u32>>(Definition::declared(&name, declaration))).unwrap();
@@ -129,7 +129,7 @@ fn call_raw(db: &Database) {
 }
 
 fn call_node(node: &Node) {
-    let plain = Declaration::default;
+    let plain = Declaration::last_writer_wins;
     each!(
         node.open::<Table<u32, u32>>("t"),
         node.raw_table_with("raw", plain()),
@@ -159,7 +159,7 @@ fn call_node(node: &Node) {
 
 fn call_admin(node: &Node, consistency: Consistency) {
     let admin = node.admin();
-    let declaration = || Declaration { consistency, ..Declaration::default() };
+    let declaration = || Declaration { consistency, ..Declaration::last_writer_wins() };
     let table = block_on(node.raw_table_with("changed", declaration())).unwrap();
     each!(admin.alter("changed", declaration()), admin.alter_with("changed", |it| it));
     #[cfg(feature = "strict")]

@@ -228,7 +228,7 @@ async fn a_resolver_decides_and_one_that_panics_loses_nothing() {
 async fn records_of_a_node_that_is_down_are_hidden_and_come_back_with_it() {
     let (nodes, _) = cluster(2).await;
     let hide = Declaration { owner_down: OwnerDown::Hide, ..declared("newest") };
-    let refused = Declaration { owner_down: OwnerDown::Hide, ..Declaration::default() };
+    let refused = Declaration { owner_down: OwnerDown::Hide, ..Declaration::last_writer_wins() };
     let error = nodes[0].raw_table_with("refused", refused).await.err().unwrap();
     assert!(error.to_string().contains("newest"), "{error}");
     let tables = declare(&nodes, "sessions", &hide).await;
@@ -371,7 +371,7 @@ async fn an_operator_sees_what_a_heal_will_do_and_approves_it() {
 #[apply(simulated)]
 async fn a_policy_is_altered_while_writers_go_on() {
     let (nodes, _) = cluster(3).await;
-    let tables = declare(&nodes, "x", &Declaration::default()).await;
+    let tables = declare(&nodes, "x", &Declaration::last_writer_wins()).await;
     write(&tables[0], b"old", b"1").await;
     let writer = tables[1].clone();
     let writes = tokio::spawn(async move {
@@ -379,9 +379,9 @@ async fn a_policy_is_altered_while_writers_go_on() {
             write(&writer, &number.to_be_bytes(), b"w").await;
         }
     });
-    let hides = Declaration { owner_down: OwnerDown::Hide, ..Declaration::default() };
+    let hides = Declaration { owner_down: OwnerDown::Hide, ..Declaration::last_writer_wins() };
     assert!(nodes[0].admin().alter("x", hides).await.unwrap_err().to_string().contains("newest"));
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
     assert!(
         nodes[0]
             .admin()
@@ -406,7 +406,7 @@ async fn a_policy_is_altered_while_writers_go_on() {
     equal(&tables).await;
     // The first declaration is still accepted from programs that do not know the alteration. Any
     // other one is refused.
-    nodes[0].raw_table_with("x", Declaration::default()).await.unwrap();
+    nodes[0].raw_table_with("x", Declaration::last_writer_wins()).await.unwrap();
     assert!(nodes[0].raw_table_with("x", declared("ignore")).await.is_err());
 }
 
@@ -465,7 +465,7 @@ async fn typed_resolvers_read_the_keys_of_either_kind() {
     let mut tables = Vec::new();
     for (name, kind) in [("set", Kind::Set), ("ordered", Kind::OrderedSet)] {
         for node in &nodes {
-            let declaration = Declaration { kind, ..Declaration::default() };
+            let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
             let seats = Definition::<Table<Seat, i32>>::declared(name, declaration);
             tables.push(node.open(seats.resolve("sum", sum)).await.unwrap());
         }

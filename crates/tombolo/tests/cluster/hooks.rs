@@ -32,8 +32,8 @@ impl Drop for Gate {
 }
 
 async fn replicates(one: &Node, other: &Node) {
-    let from = one.raw_table_with("alive", Declaration::default()).await.unwrap();
-    let to = other.raw_table_with("alive", Declaration::default()).await.unwrap();
+    let from = one.raw_table_with("alive", Declaration::last_writer_wins()).await.unwrap();
+    let to = other.raw_table_with("alive", Declaration::last_writer_wins()).await.unwrap();
     for key in [b"a", b"b", b"c"] {
         let receipt = from.insert(key, b"v", None).unwrap();
         from.acknowledged(receipt, Ack::All, PATIENCE).await.unwrap();

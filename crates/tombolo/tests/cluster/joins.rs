@@ -101,10 +101,12 @@ async fn a_partial_split_is_bridged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_declared_otherwise_is_refused_with_both_declarations() {
     let (nodes, _) = cluster(3).await;
-    let short = Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::default() };
+    let short =
+        Declaration { ttl: Some(Duration::from_millis(60_000)), ..Declaration::last_writer_wins() };
     let table = nodes[0].raw_table_with("sessions", short).await.unwrap();
     until("it is everywhere", || nodes[1].raw_table("sessions").is_some()).await;
-    let error = nodes[1].raw_table_with("sessions", Declaration::default()).await.err().unwrap();
+    let error =
+        nodes[1].raw_table_with("sessions", Declaration::last_writer_wins()).await.err().unwrap();
     let text = error.to_string();
     assert!(text.contains("ttl=60000ms on") && text.contains("owner_down=keep here"), "{text}");
     let receipt = table.insert(b"k", b"v", None).unwrap();
@@ -121,7 +123,7 @@ async fn a_table_declared_otherwise_on_both_sides_of_a_split_stays_apart() {
     until("they are apart", || nodes.iter().all(|node| node.status().links.is_empty())).await;
     let mut apart = Vec::new();
     for (node, kind) in nodes.iter().zip([Kind::Set, Kind::OrderedSet]) {
-        let declaration = Declaration { kind, ..Declaration::default() };
+        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
         let table = node.raw_table_with("torn", declaration).await.unwrap();
         table.insert(node.name().as_bytes(), b"v", None).unwrap();
         apart.push(table);

@@ -134,9 +134,9 @@ async fn nodes_are_available_joined_or_in_conflict_as_cets_has_it() {
     let a = start("a", &[]).await;
     let b = start("b", &[]).await;
     // Tables of different kinds can never merge, so neither declaration gives way.
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
-    a.raw_table_with("same", Declaration::default()).await.unwrap();
-    a.raw_table_with("other", Declaration::default()).await.unwrap();
+    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
+    a.raw_table_with("same", Declaration::last_writer_wins()).await.unwrap();
+    a.raw_table_with("other", Declaration::last_writer_wins()).await.unwrap();
     b.raw_table_with("other", ordered).await.unwrap();
     let c = builder("c").join([a.status().address, b.status().address]).start().await.unwrap();
     until("the conflict is seen", || {

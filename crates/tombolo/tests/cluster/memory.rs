@@ -35,7 +35,7 @@ async fn a_full_node_accepts_deletes_and_refuses_writes_that_need_more_memory() 
 #[tokio::test]
 async fn a_node_that_joins_evicts_nothing() {
     let first = builder("n1").sync_rate(1_000_000).start().await.unwrap();
-    let evicts = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
+    let evicts = Declaration { evict: Evict::AllKeysLru, ..Declaration::last_writer_wins() };
     let table = first.raw_table_with("t", evicts).await.unwrap();
     for number in 0..400u32 {
         table.insert(&number.to_be_bytes(), &[7; 10_000], None).unwrap();
@@ -70,7 +70,7 @@ async fn a_bag_with_too_little_room_for_all_objects_takes_none() {
 #[tokio::test]
 async fn a_full_leader_refuses_atomic_operations_that_grow() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     table.insert(b"other", b"takes some memory", None).unwrap();
     node.set_max_memory(Some(1));
     let value = b"1".as_slice().into();
@@ -85,7 +85,11 @@ async fn a_full_leader_refuses_atomic_operations_that_grow() {
 /// Fills a table beyond the limit of the first node, which writes. Returns the number of records.
 async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec<bool>, u64) {
     let (nodes, tables) = cluster(2).await;
-    nodes[0].admin().alter("t", Declaration { evict, ..Declaration::default() }).await.unwrap();
+    nodes[0]
+        .admin()
+        .alter("t", Declaration { evict, ..Declaration::last_writer_wins() })
+        .await
+        .unwrap();
     until("both know the policy", || tables.iter().all(|t| t.declaration().evict == evict)).await;
     nodes[0].set_max_memory(Some(nodes[0].memory().used + (32 << 20)));
     let value = [7; 10_000];
@@ -196,9 +200,9 @@ async fn only_records_that_expire_are_evicted_if_that_is_declared() {
 async fn a_table_may_have_a_limit_of_its_own() {
     let node = start("n1", &[]).await;
     let limit = 100_000;
-    let small = Declaration { max_memory: Some(limit), ..Declaration::default() };
+    let small = Declaration { max_memory: Some(limit), ..Declaration::last_writer_wins() };
     let table = node.raw_table_with("small", small.clone()).await.unwrap();
-    let other = node.raw_table_with("other", Declaration::default()).await.unwrap();
+    let other = node.raw_table_with("other", Declaration::last_writer_wins()).await.unwrap();
     let mut fits = 0u32;
     while table.insert(&fits.to_be_bytes(), &[7; 1_000], None).is_ok() {
         fits += 1;

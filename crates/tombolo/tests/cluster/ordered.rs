@@ -22,7 +22,7 @@ use tombolo::{
 const HOUR: Duration = Duration::from_secs(3_600);
 
 fn ordered() -> Declaration {
-    Declaration { consistency: Consistency::Ordered, ..Declaration::default() }
+    Declaration { consistency: Consistency::Ordered, ..Declaration::last_writer_wins() }
 }
 
 async fn typed() -> (Vec<Node>, Table<u32, u32>, Table<u32, u32>) {

@@ -10,7 +10,7 @@ use tombolo_world::{apply, simulated};
 /// Starts a cluster with a typed table. Returns it as bytes on each node, and typed on the first.
 async fn typed_cluster(count: usize) -> (Vec<tombolo::Node>, Vec<RawTable>, Table<u32, u32>) {
     let (nodes, _) = cluster(count).await;
-    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::default() };
+    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
     let tables = declare(&nodes, "numbers", &typed).await;
     let table = nodes[0].open::<Table<_, _>>("numbers").await.unwrap();
     (nodes, tables, table)

@@ -192,7 +192,7 @@ async fn what_has_expired_stays_away_and_leaves_a_newer_key_alone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     let (nodes, tables) = database().await;
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
     let bag = nodes[2].raw_table_with("bag", bag).await.unwrap();
     bag.insert_object(b"key", b"saved", None).unwrap();
     write(&tables[0], |at| fill(at, b"saved", 2, 0)).await;
@@ -203,7 +203,7 @@ async fn an_exact_restore_deletes_the_keys_that_the_backup_lacks() {
     })
     .await;
     (0..9).for_each(|key| _ = bag.insert_object(&[key], b"new", None).unwrap());
-    let later = nodes[2].raw_table_with("later", Declaration::default()).await.unwrap();
+    let later = nodes[2].raw_table_with("later", Declaration::last_writer_wins()).await.unwrap();
     later.insert(b"key", b"new", None).unwrap();
     let deleted = async |file, options| {
         let tables = try_restore(&nodes[2], file, options).await.unwrap().tables;
@@ -249,9 +249,9 @@ async fn a_restore_names_the_members_that_are_down() {
 #[tokio::test]
 async fn a_table_with_other_limits_of_memory_is_restored() {
     let [one, two] = [start("n1", &[]).await, start("n2", &[]).await];
-    let table = one.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = one.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     table.insert(b"key", b"1", None).unwrap();
-    let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::default() };
+    let evicting = Declaration { evict: Evict::AllKeysLru, ..Declaration::last_writer_wins() };
     two.raw_table_with("t", evicting).await.unwrap();
     assert_eq!(counts(&restored(&two, &file(&one, None).await, false).await[0]), [1, 0, 0, 0]);
 }

@@ -188,7 +188,7 @@ async fn a_write_that_could_not_be_read_back_is_refused() {
     let table = a.open::<Table<u8, Compact<Event>>>("compact").await.unwrap();
     refuses(&table, &1, &Compact(Event::Left), "change its type").await;
 
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
+    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
     let table =
         a.open::<Table<Id, u8>>(Definition::declared("untagged", ordered.clone())).await.unwrap();
     refuses(&table, &Id::Number(1), &1, "the key cannot be read again").await;

@@ -43,7 +43,8 @@ async fn trio() -> (TempDir, Vec<Node>, Vec<Database>) {
 }
 
 async fn table(node: &Node) -> Table<String, u32> {
-    let strict = Declaration { consistency: Consistency::Strict, ..Declaration::default() };
+    let strict =
+        Declaration { consistency: Consistency::Strict, ..Declaration::last_writer_wins() };
     node.open::<Table<_, _>>(Definition::declared("t", strict)).await.unwrap()
 }
 

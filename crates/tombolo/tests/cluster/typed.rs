@@ -26,7 +26,7 @@ async fn two() -> [Node; 2] {
 }
 
 fn ordered() -> Declaration {
-    Declaration { kind: Kind::OrderedSet, ..Declaration::default() }
+    Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() }
 }
 
 fn items<T, E: std::fmt::Debug>(iter: impl Iterator<Item = Result<T, E>>) -> Vec<T> {
@@ -84,7 +84,7 @@ async fn iterates_exactly_once(declaration: Declaration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn iterators_show_what_stays_exactly_once_beside_writers() {
-    iterates_exactly_once(Declaration::default()).await;
+    iterates_exactly_once(Declaration::last_writer_wins()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -205,7 +205,7 @@ async fn a_bag_holds_many_objects_a_key() {
         .unwrap();
     assert!(matches!(error, CreateError::Kind(_, Kind::Bag)), "{error}");
     let error = a
-        .open::<Bag<u8, u8>>(Definition::declared("s", Declaration::default()))
+        .open::<Bag<u8, u8>>(Definition::declared("s", Declaration::last_writer_wins()))
         .await
         .err()
         .unwrap();
@@ -216,8 +216,10 @@ async fn a_bag_holds_many_objects_a_key() {
 async fn records_live_as_long_as_they_are_told() {
     let [a, b] = two().await;
     let ttl = Duration::from_secs(100);
-    let declaration =
-        Declaration { ttl: Some(Duration::from_millis(100_000)), ..Declaration::default() };
+    let declaration = Declaration {
+        ttl: Some(Duration::from_millis(100_000)),
+        ..Declaration::last_writer_wins()
+    };
     let here =
         a.open::<Table<u8, String>>(Definition::declared("t", declaration.clone())).await.unwrap();
     let there = b.open::<Table<u8, String>>(Definition::declared("t", declaration)).await.unwrap();

@@ -81,7 +81,7 @@ async fn an_update_that_changes_nothing_leaves_the_record_to_its_owner() {
     let hiding = Declaration {
         policy: Policy::Newest,
         owner_down: OwnerDown::Hide,
-        ..Declaration::default()
+        ..Declaration::last_writer_wins()
     };
     let here = nodes[0]
         .open::<Table<u32, u32>>(Definition::declared("online", hiding.clone()))

@@ -194,7 +194,8 @@ async fn watchers_see_records_hidden_and_shown_as_their_owner_goes_and_returns()
 async fn a_filter_passes_only_matching_keys() {
     for kind in [Kind::Set, Kind::OrderedSet] {
         let (nodes, _) = cluster(1).await;
-        let tables = declare(&nodes, "x", &Declaration { kind, ..Declaration::default() }).await;
+        let tables =
+            declare(&nodes, "x", &Declaration { kind, ..Declaration::last_writer_wins() }).await;
         let prefix = || Filter::Prefix(b"room/1/".to_vec());
         let from = Bound::Included(b"room/1/b".to_vec());
         let to = Bound::Included(b"z".to_vec());
@@ -228,7 +229,7 @@ async fn a_filter_passes_only_matching_keys() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bag_tells_of_its_objects() {
     let (nodes, _) = cluster(1).await;
-    let bag = Declaration { kind: Kind::Bag, ..Declaration::default() };
+    let bag = Declaration { kind: Kind::Bag, ..Declaration::last_writer_wins() };
     let bag = Declaration { policy: "newest".parse().unwrap(), ..bag };
     let tables = declare(&nodes, "x", &bag).await;
     tables[0].insert_object(b"k", b"one", None).unwrap();
@@ -403,7 +404,7 @@ async fn watchers_end_with_the_table_while_all_nodes_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_with_its_node() {
     let node = start("n1", &[]).await;
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     let mut left = table.watch(Filter::All);
     let mut waiting = table.watch(Filter::All);
     let waiting = tokio::spawn(async move { while waiting.next().await.is_some() {} });
@@ -414,7 +415,7 @@ async fn a_watch_ends_with_its_node() {
     tokio::time::timeout(Duration::from_secs(30), ends).await.unwrap();
     // A watch alone does not keep a node running.
     let node = builder("n2").start().await.unwrap();
-    let table = node.raw_table_with("t", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     let mut watch = table.watch(Filter::All);
     drop((node, table));
     let ends = async { while watch.next().await.is_some() {} };
@@ -447,7 +448,7 @@ async fn a_typed_watch_tells_of_types_and_of_what_has_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
     let node = start("n1", &[]).await;
-    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::default() };
+    let ordered = Declaration { kind: Kind::OrderedSet, ..Declaration::last_writer_wins() };
     type Key = (String, u8, String);
     let table =
         node.open::<Table<Key, u8>>(Definition::declared("t", ordered.clone())).await.unwrap();
@@ -486,7 +487,7 @@ async fn a_typed_prefix_finds_and_watches_the_keys_that_begin_with_it() {
 #[tokio::test]
 async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
     let node = start("a", &[]).await;
-    let table = node.raw_table_with("typing", Declaration::default()).await.unwrap();
+    let table = node.raw_table_with("typing", Declaration::last_writer_wins()).await.unwrap();
     let mut follower = Follower::new(table.watch(Filter::All).with_prompt_expiry());
     assert_eq!(follower.next().await, WatchEvent::Current);
     let soon = Some(cluster_time() + Duration::from_secs(1));
@@ -508,7 +509,7 @@ async fn an_expiry_is_told_before_the_value_is_swept_and_only_once() {
 async fn a_watch_copies_few_large_values_ahead() {
     let node = start("n1", &[]).await;
     for (name, kind) in [("hashed", Kind::Set), ("ordered", Kind::OrderedSet)] {
-        let declaration = Declaration { kind, ..Declaration::default() };
+        let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
         let table = node.raw_table_with(name, declaration).await.unwrap();
         (0..50).for_each(|key| _ = table.insert(&[key], &[0; 100_000], None).unwrap());
         let mut follower = Follower::new(table.watch(Filter::All));

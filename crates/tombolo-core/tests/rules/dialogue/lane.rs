@@ -30,7 +30,7 @@ pub fn number(word: &str) -> u64 {
 
 /// The declaration of a table from its words, in any order.
 pub fn declared(words: &[&str]) -> Declaration {
-    let mut declaration = Declaration::default();
+    let mut declaration = Declaration::last_writer_wins();
     for word in words {
         let known = "a word of a declaration";
         match word.split_once('=').unwrap_or_else(|| panic!("`{word}` is no NAME=VALUE")) {

@@ -165,7 +165,7 @@ async fn a_delete_made_while_a_node_is_filled_is_not_undone_by_the_fill() {
         writer.remove(&(20_000 + number).to_be_bytes()).unwrap().unwrap();
     }
     assert!(progress().is_some(), "it is still being filled");
-    let filled = nodes[2].raw_table_with("t", Declaration::default()).await.unwrap();
+    let filled = nodes[2].raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
     shared.push(filled);
     whole(&nodes).await;
     equal(&shared).await;

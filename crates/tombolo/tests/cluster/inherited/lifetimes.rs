@@ -24,7 +24,7 @@ async fn codes(nodes: &[Node], declaration: &Declaration) -> Vec<Table<String, u
 async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
     let (mut nodes, _) = cluster(2).await;
     let declaration =
-        Declaration { ttl: Some(Duration::from_millis(50_000)), ..Declaration::default() };
+        Declaration { ttl: Some(Duration::from_millis(50_000)), ..Declaration::last_writer_wins() };
     let made = codes(&nodes, &declaration).await;
     made[0].insert("as declared", &1).await.unwrap();
     made[1].insert("longer", &2).ttl(Duration::from_secs(500)).await.unwrap();
@@ -48,7 +48,7 @@ async fn a_node_that_joins_later_gets_unexpired_records_with_the_same_expiry() {
 #[apply(simulated)]
 async fn a_record_that_expires_in_a_split_is_gone_on_both_sides_unless_touched() {
     let (nodes, _) = cluster(2).await;
-    let codes = codes(&nodes, &Declaration::default()).await;
+    let codes = codes(&nodes, &Declaration::last_writer_wins()).await;
     let soon = Duration::from_secs(3);
     codes[0]
         .insert_many([("a", 1), ("b", 2)].map(|(key, n)| (key.to_owned(), n)))

@@ -24,7 +24,7 @@ fn keys() -> Vec<Key> {
 }
 
 async fn maps(nodes: &[Node], kind: Kind) -> Vec<Table<Key, u64>> {
-    let declaration = Declaration { kind, ..Declaration::default() };
+    let declaration = Declaration { kind, ..Declaration::last_writer_wins() };
     let mut maps = Vec::new();
     for node in nodes {
         maps.push(

@@ -185,7 +185,7 @@ async fn a_node_that_reaches_only_the_middle_node_joins_through_that_node() {
     until("n3 has it too", || everywhere(&shared, "k", Some("v"))).await;
     assert_eq!((linked(&nodes[2]), nodes[2].status().verdict), (vec!["n2".into()], Verdict::Split));
     // A table that only an end has written also reaches the other end.
-    let late = nodes[2].raw_table_with("late", Declaration::default()).await.unwrap();
+    let late = nodes[2].raw_table_with("late", Declaration::last_writer_wins()).await.unwrap();
     write(&late, "k", "v").await;
     until("the table passes the middle", || nodes[0].raw_table("late").is_some()).await;
     let far = nodes[0].raw_table("late").unwrap();

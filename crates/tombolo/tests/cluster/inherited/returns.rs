@@ -45,7 +45,7 @@ async fn a_write_that_waited_when_its_link_broke_arrives_when_the_link_is_back()
 #[apply(simulated)]
 async fn a_process_that_starts_again_reads_what_was_written_and_deleted_without_it() {
     let master = start("master", &[]).await;
-    let table = master.raw_table_with("unique", Declaration::default()).await.unwrap();
+    let table = master.raw_table_with("unique", Declaration::last_writer_wins()).await.unwrap();
     write(&table, "early", "1").await;
     let mut nodes = vec![master];
     for name in ["one", "two", "three"] {

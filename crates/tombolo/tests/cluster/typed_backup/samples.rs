@@ -251,7 +251,8 @@ impl TableVisitor<'_> {
         K: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
         V: Serialize + DeserializeOwned + PartialEq + Debug + 'static,
     {
-        let definition = Definition::declared(name, Declaration { kind, ..Declaration::default() });
+        let definition =
+            Definition::declared(name, Declaration { kind, ..Declaration::last_writer_wins() });
         let table = self.node.open::<Table<K, V>>(definition).await.unwrap();
         if self.action == Action::Write {
             for (key, value) in &records {
