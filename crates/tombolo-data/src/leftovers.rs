@@ -188,6 +188,7 @@ impl Visit<'_, '_, '_> {
         let name = record.to_bytes();
         let is_stable = knowledge.is_stable(&name);
         let is_spare = is_whole
+            && !knowledge.is_receiving
             && self.has_served(&name, bytes.is_some())
             && knowledge.stable.includes(&since);
         // An expiry that every member has takes effect there by itself.
@@ -196,7 +197,8 @@ impl Visit<'_, '_, '_> {
             && is_leaving
             && (deadline.is_some() || is_whole && !knowledge.may_await_members(&name));
         if may_go && (is_spare || !self.waits(is_needed, bytes.is_some())) {
-            self.transaction.free_part(record, deadline)?;
+            let floor = lifetime.filter(|_| is_stable).and_then(|it| sole_floor(it, now));
+            self.transaction.free_part(record, deadline.or(floor))?;
         } else if let Some(bytes) = bytes.filter(|_| !is_clear || is_leaving) {
             self.waiting.bytes += bytes;
             self.waiting.keys.insert(found.key().into(), Wait { bytes, bare, since });
@@ -286,6 +288,20 @@ impl Visit<'_, '_, '_> {
         let birth = self.knowledge.birth(self.found.key());
         birth.is_some_and(|birth| birth <= absence.since)
     }
+}
+
+/// Returns the floor of a TTL record that has no deadline: the time at which an earlier collection
+/// under its key expired.
+///
+/// Such a record is reclaimed like an expired one, because stability does not prove that it hides
+/// nothing on other nodes. Suppose that node A crashes while it sends an old element to node B.
+/// B stores the element beyond a gap, so its reports do not name the element. A delete of the
+/// record would make the element visible on B. After a reclaim, B keeps the record and offers it.
+///
+/// A record with a future deadline must not come back, because it would give that deadline to a
+/// collection that a client has created in the meantime.
+fn sole_floor(lifetime: Lifetime, now: Millis) -> Option<Millis> {
+    Some(lifetime.cutoff(now)).filter(|floor| *floor > Millis(0) && lifetime.expires().is_none())
 }
 
 /// Returns true if the writer of `sum` may be extending it on another island.

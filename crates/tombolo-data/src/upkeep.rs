@@ -3,7 +3,7 @@
 //! These are the [leftovers](crate::leftovers) of expired and deleted keys, and members whose key
 //! shows another type. This file finds the keys to visit.
 
-use crate::absence::{Absence, Attendance, Contacts};
+use crate::absence::{Absence, Attendance, Contacts, LeaseContacts};
 use crate::encoding::{PartKey, Sum};
 use crate::error::TransactionError;
 use crate::leftovers::{self, Evictions, Next, Visit, Waiting};
@@ -28,6 +28,11 @@ const PASSED_OVER: usize = 256;
 
 /// Maximum number of keys that are noted for the next round. The search finds further ones.
 const MOST_NOTED: usize = 100_000;
+
+/// Returns the time between two rounds, in milliseconds.
+pub(crate) fn round_of(limits: Limits) -> u64 {
+    ROUND.min(limits.max_drift).max(1)
+}
 
 /// The result of a step of [`Writer::upkeep`](crate::Writer::upkeep).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -54,6 +59,9 @@ pub(crate) struct Knowledge<'k> {
     /// The writes that every member has, except the absent ones. It lags by a few rounds.
     pub(crate) confirmed: VersionVector,
     pub(crate) has_far_peers: bool,
+    /// True if an open sync brings entries that this node lacks. They may be older than every
+    /// stable write, because no report names the entries that a peer has beyond a gap.
+    pub(crate) is_receiving: bool,
     /// The lifetimes whose members can neither arrive nor come back any more.
     final_lifetimes: VersionVector,
     /// True if the step makes room for a write, so that nothing waits for an absent member.
@@ -84,6 +92,7 @@ impl<'k> Knowledge<'k> {
             absence,
             confirmed: attendance.confirmed.clone(),
             has_far_peers: table.has_far_peers(),
+            is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
             final_lifetimes,
             is_short: false,
             store: table.store(),
@@ -198,6 +207,7 @@ pub(crate) struct Cleaner {
     last_due: Option<(Due, bool)>,
     waiting: Waiting,
     contacts: Contacts,
+    pub(crate) lease_contacts: LeaseContacts,
     pub(crate) attendance: Attendance,
 }
 
@@ -237,7 +247,7 @@ impl Cleaner {
         leads: bool,
     ) -> bool {
         let max_drift = table.limits().max_drift;
-        let round = ROUND.min(max_drift).max(1);
+        let round = round_of(table.limits());
         let is_time = now.0.abs_diff(self.last_round.0) >= round;
         if self.has_work() || !is_time && self.changed < BUSY {
             return false;

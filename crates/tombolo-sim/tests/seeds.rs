@@ -88,6 +88,12 @@ fn a_watcher_gets_a_value_that_is_visible_again() {
     passes(80_250_308_077_306);
 }
 
+/// A node has an expired element only beyond a gap, and the leader's sync with that node waits.
+#[test]
+fn an_expired_element_from_a_broken_sync_stays_hidden() {
+    passes(1_964);
+}
+
 /// Two nodes begin alone, each while its clock is wrong, and refuse each other's time.
 #[test]
 fn two_lone_nodes_link_once_their_clocks_are_corrected() {

@@ -499,3 +499,42 @@ fn an_expired_key_does_not_show_while_a_member_and_its_removal_arrive() {
          hold 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0 \n whole",
     );
 }
+
+/// Node 1 adds the element `late` during a partition. On the other side `k0` expires, and is
+/// created again and deleted. Node 1 crashes while it sends the element to node 2, which then has
+/// it beyond a gap. Only the TTL record hides the element. The leader, node 0, lacks the element.
+fn with_an_expired_element_beyond_a_gap(story: &str) {
+    let script = format!(
+        "separate-pieces \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         cut 1 0 \n cut 1 2 \n unlink 1 0 \n unlink 1 2
+         send 1 SADD k0 late
+         send 0 SADD k0 a ; PEXPIREAT k0 +20 \n wait 30
+         send 0 SADD k0 b ; DEL k0 \n wait 60
+         heal 1 2 \n link 1 2 \n come 2 1 begun
+         hold 1 2 pieces 100 \n wait 40      # node 0 syncs with node 2 too early
+         hold 1 2 pieces 0 \n come 2 1 ended
+         crash 1 \n wait 60
+         records 0 1 \n records 2 2
+         {story}
+         whole
+         read 0 EXISTS k0 = 0
+         read 2 EXISTS k0 = 0"
+    );
+    scenario(3, &script);
+}
+
+#[test]
+fn an_expired_element_beyond_a_gap_stays_hidden_when_the_leader_frees_its_ttl_record() {
+    with_an_expired_element_beyond_a_gap("forget 0 1 \n wait 600 \n read 2 EXISTS k0 = 0");
+}
+
+#[test]
+fn the_leader_frees_no_ttl_record_while_a_sync_brings_an_element_that_it_hides() {
+    with_an_expired_element_beyond_a_gap(
+        "link 0 2 \n come 0 2 begun \n hold 2 0 pieces 1000
+         forget 0 1 \n wait 70
+         hold 2 0 pieces 0 \n come 0 2 ended
+         read 0 EXISTS k0 = 0",
+    );
+}
