@@ -2,26 +2,46 @@
 #![deny(missing_docs)]
 
 use async_trait::async_trait;
-use tombolo::{CreateError, Node, Table, WriteError};
+use std::time::{Duration, SystemTime};
+use tombolo::{CreateError, Definition, Node, Policy, Table, WriteError};
 use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::{Id, Record};
 use tower_sessions_core::session_store::{Error, Result};
 
+/// The shortest time for which a logout is stored.
+const LOGOUT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
+
 /// Sessions in a replicated table. Each vanishes at its expiry, so none has to be deleted for that.
 ///
-/// Both sides of a split go on serving. Of their saves and deletes of one session, the latest wins.
+/// Both sides of a network partition go on serving. Of their saves and logouts of one session, the
+/// latest wins. The [crate's documentation](crate#logouts) explains what that means for a logout.
 #[derive(Clone, Debug)]
 pub struct Store(Table<Id, Record>);
 
 impl Store {
-    /// Opens the table `name`, or creates it on every node.
+    /// Opens the table `name`, or creates it on every node with the policy `last_writer_wins`.
     ///
     /// # Errors
     ///
     /// As [`Node::open`].
     pub async fn open(node: &Node, name: &str) -> std::result::Result<Store, CreateError> {
-        node.open(name).await.map(Store)
+        node.open(Definition::new(name).policy(Policy::LastWriterWins)).await.map(Store)
     }
+}
+
+/// Returns the record that replaces a session at its logout.
+///
+/// Removing the key would not be enough. Suppose that a session is created on node A during a
+/// partition, and its user then logs out on node B. B lacks the key, so a removal writes nothing,
+/// and the session would be valid after the heal. A marker is an ordinary, later write, and wins.
+fn logout_marker(id: Id) -> Record {
+    Record { id, data: [].into(), expiry_date: SystemTime::UNIX_EPOCH.into() }
+}
+
+/// Returns false for a [`logout_marker`]. No session looks like one, because a session with the
+/// marker's expiry date would have expired.
+fn is_session(record: &Record) -> bool {
+    SystemTime::from(record.expiry_date) != SystemTime::UNIX_EPOCH
 }
 
 /// Returns the outcome of a write. It is `made` also if a slow node has not acknowledged it.
@@ -46,15 +66,23 @@ impl SessionStore for Store {
     }
 
     async fn save(&self, record: &Record) -> Result<()> {
-        let save = self.0.insert(&record.id, record).until(record.expiry_date.into());
-        outcome(save.await.map(drop), ())
+        let save = self.0.replace_if(&record.id, record, is_session);
+        outcome(save.until(record.expiry_date.into()).await.map(drop), ())
     }
 
     async fn load(&self, id: &Id) -> Result<Option<Record>> {
-        self.0.get(id).map_err(|error| Error::Decode(error.to_string()))
+        let record = self.0.get(id).map_err(|error| Error::Decode(error.to_string()))?;
+        Ok(record.filter(is_session))
     }
 
     async fn delete(&self, id: &Id) -> Result<()> {
-        outcome(self.0.remove(id).await.map(drop), ())
+        let retention = self.0.remaining(id).unwrap_or_default().max(LOGOUT_RETENTION);
+        let logout = self.0.insert(id, &logout_marker(*id)).ttl(retention);
+        let written = match logout.await {
+            // A full node accepts a removal, which ends every session that this node knows.
+            Err(WriteError::MemoryFull) => self.0.remove(id).await,
+            written => written,
+        };
+        outcome(written.map(drop), ())
     }
 }

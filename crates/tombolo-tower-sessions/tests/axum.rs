@@ -2,7 +2,8 @@
 
 use axum::{Router, routing::get};
 use std::net::SocketAddr;
-use std::time::SystemTime;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tombolo::{Node, testing::Cluster};
@@ -47,7 +48,7 @@ async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
     cluster.split(&[1]).await;
     assert!(ask(c, "/", cookie).await.ends_with("visit 3"));
     // The later write counts, and the clocks of two nodes agree only within milliseconds.
-    tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
     ask(b, "/logout", cookie).await;
     cluster.heal().await;
     assert!(ask(c, "/", cookie).await.ends_with("visit 1"));
@@ -57,7 +58,7 @@ async fn a_session_follows_its_user_through_a_crash_and_a_logout_in_a_split() {
 async fn a_new_session_takes_no_id_that_is_in_use_and_an_expired_one_is_gone() {
     let cluster = Cluster::start(1).await;
     let store = Store::open(&cluster[0], "sessions").await.unwrap();
-    let later = SystemTime::now() + std::time::Duration::from_secs(3_600);
+    let later = SystemTime::now() + Duration::from_secs(3_600);
     let mut one = Record { id: Id::default(), data: [].into(), expiry_date: later.into() };
     store.create(&mut one).await.unwrap();
     let mut other = one.clone();
@@ -67,4 +68,71 @@ async fn a_new_session_takes_no_id_that_is_in_use_and_an_expired_one_is_gone() {
     store.save(&one).await.unwrap();
     assert_eq!(store.load(&one.id).await.unwrap(), None);
     assert_eq!(store.load(&other.id).await.unwrap(), Some(other));
+}
+
+/// Creates a session of the user Ada, and returns its id.
+async fn log_in(store: &Arc<Store>) -> Option<Id> {
+    let login = Session::new(None, Arc::clone(store), None);
+    login.insert("user", "ada").await.unwrap();
+    login.save().await.unwrap();
+    login.id()
+}
+
+async fn user_of(store: &Arc<Store>, id: Option<Id>) -> Option<String> {
+    Session::new(id, Arc::clone(store), None).get("user").await.unwrap()
+}
+
+async fn two_stores(cluster: &Cluster) -> [Arc<Store>; 2] {
+    let first = Store::open(&cluster[0], "sessions").await.unwrap();
+    let second = Store::open(&cluster[1], "sessions").await.unwrap();
+    [first, second].map(Arc::new)
+}
+
+#[tokio::test]
+async fn a_running_request_does_not_undo_a_logout() {
+    let cluster = Cluster::start(2).await;
+    let stores = two_stores(&cluster).await;
+    for (request_node, logout_node) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        for cycles_id in [false, true] {
+            let id = log_in(&stores[0]).await;
+            let request = Session::new(id, Arc::clone(&stores[request_node]), None);
+            request.insert("user", "ada lovelace").await.unwrap();
+            request.save().await.unwrap();
+            assert_eq!(user_of(&stores[logout_node], id).await.unwrap(), "ada lovelace");
+
+            let logout = Session::new(id, Arc::clone(&stores[logout_node]), None);
+            let ended = if cycles_id { logout.cycle_id().await } else { logout.flush().await };
+            ended.unwrap();
+            request.save().await.unwrap();
+            for store in &stores {
+                assert_eq!(user_of(store, id).await, None);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_logout_beats_an_earlier_save_that_it_has_not_seen() {
+    let mut cluster = Cluster::start(2).await;
+    let stores = two_stores(&cluster).await;
+    let known_on_both_sides = log_in(&stores[0]).await;
+    cluster.split(&[1]).await;
+    let request = Session::new(known_on_both_sides, Arc::clone(&stores[0]), None);
+    request.insert("last page", "/report").await.unwrap();
+    request.save().await.unwrap();
+    let known_on_one_side = log_in(&stores[0]).await;
+    let untouched = log_in(&stores[0]).await;
+    // The clocks of two nodes agree only within milliseconds.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let logged_out = [known_on_both_sides, known_on_one_side];
+    for id in logged_out {
+        stores[1].delete(&id.unwrap()).await.unwrap();
+    }
+    cluster.heal().await;
+    for store in &stores {
+        assert_eq!(user_of(store, untouched).await.unwrap(), "ada");
+        for id in logged_out {
+            assert_eq!(user_of(store, id).await, None);
+        }
+    }
 }

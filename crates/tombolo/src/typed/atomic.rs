@@ -10,6 +10,101 @@ use tokio::time::Instant;
 use tombolo_core::Refused;
 use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 
+impl<K, V> Table<K, V>
+where
+    K: Serialize + DeserializeOwned + 'static,
+    V: Serialize + DeserializeOwned + Send + 'static,
+{
+    /// Writes a record only if its key has a value that satisfies `condition`, like `SET … XX` in
+    /// Redis with an extra test. Returns false, and changes nothing, otherwise.
+    ///
+    /// The test and the write are one step on the node that would execute a [`Table::insert`]. In
+    /// an `eventual` table that is this node, so the call needs no leader. It then respects every
+    /// write that this node has seen, and merges with the others as an insert does. Use
+    /// [`Table::update`] to test against the writes of all nodes.
+    ///
+    /// `condition` is called again if another writer changes the key meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// As [`Table::insert`], and if the present value is not a `V`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo::Node;
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let scores = node.open::<tombolo::Table<String, u32>>("scores").await?;
+    /// assert!(!scores.replace_if("ada", &7, |_| true).await?, "the key is missing");
+    /// scores.insert("ada", &5).await?;
+    /// assert!(scores.replace_if("ada", &7, |old| *old < 7).await?);
+    /// assert!(!scores.replace_if("ada", &6, |old| *old < 6).await?);
+    /// assert_eq!(scores.get("ada")?, Some(7));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn replace_if<'a, Q, W>(
+        &self,
+        key: &Q,
+        value: &W,
+        condition: impl FnMut(&V) -> bool + Send + 'a,
+    ) -> Write<'a, bool>
+    where
+        K: EncodesAs<Q>,
+        V: EncodesAs<W>,
+        Q: Serialize + ?Sized,
+        W: Serialize + ?Sized,
+    {
+        self.call("replace_if").write(
+            (self.clone(), self.codec.record::<K, V, _, _>(key, value), condition),
+            |(table, record, condition), options| async move {
+                let (key, value) = record?;
+                table.replace_if_met(&key, &value, condition, options).await
+            },
+            |(table, record, mut condition), options, within| {
+                let (key, value) = record?;
+                let old = table.decoded(&key, table.held(&within, &key).as_deref())?;
+                if !old.is_some_and(|old| condition(&old)) {
+                    return Ok(false);
+                }
+                let put = Edit::Put { value: value.into(), expiry: options.expiry };
+                table.execute_in(within, AtomicOp::new(key, put), options).map(|()| true)
+            },
+        )
+    }
+
+    async fn replace_if_met(
+        &self,
+        key: &[u8],
+        value: &[u8],
+        mut condition: impl FnMut(&V) -> bool,
+        mut options: Options,
+    ) -> Result<bool, WriteError> {
+        let begun = Instant::now();
+        let limit = options.timeout;
+        // A refusal rests on this node's copy alone, which must be current in a strict table.
+        self.raw.barrier(limit).await?;
+        let mut current = self.held(&(), key);
+        loop {
+            let Some(old) = current else { return Ok(false) };
+            if !self.decoded(key, Some(&old))?.is_some_and(|old| condition(&old)) {
+                return Ok(false);
+            }
+            let put = Edit::Put { value: value.into(), expiry: options.expiry };
+            let op = AtomicOp { expect: Expect::Value(old), ..AtomicOp::new(key, put) };
+            options.timeout = limit.saturating_sub(begun.elapsed());
+            let (_, result) = options.operate(&self.raw, &[op], Order::Table).await?;
+            match result.ok_or(WriteError::Lost)? {
+                AtomicResult::Done(_) => return Ok(true),
+                AtomicResult::Unmet(newer) => current = newer,
+            }
+            if begun.elapsed() >= limit {
+                return Err(Refused::Contended.into());
+            }
+        }
+    }
+}
+
 /// Atomic operations. The leader of the island executes them one after the other, whichever node
 /// calls them. They cost a round trip to the leader, and the wait of a [`Table::insert`]. On the
 /// leader itself they cost as much as an insert.
@@ -179,6 +274,7 @@ where
             (self.clone(), self.codec.lookup_key::<K, _>(key)),
             |(table, key), options| async move { table.take_value(&key?, options).await },
             |(table, key), options, within| {
+                options.refuse_lease()?;
                 let key = key?;
                 let holds = table.held(&within, &key);
                 let value = table.decoded(&key, holds.as_deref())?;
@@ -189,6 +285,7 @@ where
     }
 
     async fn take_value(&self, key: &[u8], options: Options) -> Result<Option<V>, WriteError> {
+        options.refuse_lease()?;
         let delete = AtomicOp::new(key, Edit::Delete);
         // A value that was written meanwhile has replaced the inherited one.
         if let Some(value) = self.raw.inherit(&delete).await
