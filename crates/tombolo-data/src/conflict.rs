@@ -7,6 +7,10 @@ use crate::error::TransactionError;
 use crate::transaction::Transaction;
 use tombolo_core::Entry;
 
+/// Units of work that a scan is charged for one call of the table's function. This is less than a
+/// scan earns for each key, so a scan of many conflicts becomes a long transaction but never fails.
+const FUNCTION_CALL: u64 = 256;
+
 impl Transaction<'_> {
     /// Returns true if the transaction may call the table's function.
     #[inline]
@@ -43,6 +47,27 @@ impl Transaction<'_> {
     #[inline]
     pub(crate) fn conflict(&self, record: &[u8]) -> Option<Vec<Entry>> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
+    }
+
+    /// Returns false if no stored key can be one that [the function has deleted].
+    ///
+    /// [the function has deleted]: Transaction::is_deleted_by_function
+    pub(crate) fn function_may_have_deleted(&self) -> bool {
+        self.start.rules.function_may_delete && self.records.has_siblings()
+    }
+
+    /// Returns true if a key still has its siblings in the store, but is missing for readers.
+    ///
+    /// For example, nodes A and B write `seat` during a partition, and the table's function answers
+    /// `DELETE`. That result is written only once all members have both values, which takes long if
+    /// a member is down. Until then each read calls the function.
+    ///
+    /// Unlike a read, this call is not validated by the commit, and an undecided key is no error.
+    pub(crate) fn is_deleted_by_function(&self, key: &[u8]) -> bool {
+        let Some(siblings) = self.conflict(key) else { return false };
+        self.asks()
+            && self.charge(FUNCTION_CALL, 0).is_ok()
+            && matches!(self.records.decide(key, &siblings), Ok(None))
     }
 
     /// Returns the entry that the siblings of a conflict show.

@@ -8,7 +8,7 @@ use crate::time::ClockOffset;
 use crate::usage::Usage;
 use std::ops::{Bound, ControlFlow, Range};
 use std::{borrow::Cow, sync::Arc, time::SystemTime};
-use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
+use tombolo_core::{Entry, EntryRef, Incarnation, Millis, VisibleOwners};
 
 /// Number of members up to which Redis keeps a hash, or a set of integers, in order.
 pub(crate) const ORDERED: usize = 512;
@@ -46,6 +46,9 @@ pub trait Records {
     /// show. [`Records::read`] would call that function; this method and the scans never do.
     fn conflict(&self, key: &[u8], now: Millis) -> Option<Vec<Entry>>;
 
+    /// Returns false if no key has several entries, so that none can have a conflict.
+    fn has_siblings(&self) -> bool;
+
     /// Asks the function for the entry that the siblings of a conflict show. It may take any time.
     ///
     /// # Errors
@@ -53,14 +56,21 @@ pub trait Records {
     /// [`TransactionError::Undecided`].
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
-    /// Calls `see` with each entry of a record that belongs to no collection, hidden ones too.
+    /// Calls `see` with each entry of a record, hidden and expired ones too.
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
 
     /// The owners whose records are shown. `None` if the table hides none.
-    fn owners(&self) -> Option<Arc<[Incarnation]>>;
+    fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
     /// The form of the records, if the table is a bag.
     fn objects(&self) -> Option<Objects>;
+
+    /// Returns a snapshot of the index of a bag, or `None` in another table.
+    ///
+    /// If owners were just hidden or shown, their records may have to be indexed again first. That
+    /// is done in steps, and `may_go_on` gets the number of records of each. If it returns false,
+    /// the result is `None`, and a later call continues the work.
+    fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
     /// Passes the visible records between two bounds to `see`, in the order of their keys, until it
     /// breaks. Does nothing in a table without that order.
@@ -137,11 +147,50 @@ pub trait Records {
     /// Number of keys that hold a value. One that has expired counts until it is removed.
     fn keys(&self) -> usize;
 
-    /// Returns true if a lease hides records, which [`Records::keys`] counts.
-    fn leases_hide(&self) -> bool;
+    /// Number of the keys that [`Records::keys`] counts although their leases have ended. `None`
+    /// for a moment after a lease with many keys has ended or returned.
+    fn hidden_keys(&self) -> Option<usize>;
 
     /// Memory of all records, in bytes.
     fn bytes(&self) -> usize;
+}
+
+/// What the index of a bag knows about an object that has a copy whose owner is not hidden.
+#[derive(Clone, Copy, Debug)]
+pub struct ShownObject<'a> {
+    /// The latest expiry among these copies, or [`Lifetime::NEVER`].
+    pub deadline: Millis,
+    /// The value of the newest copy. It is empty unless the bag has a second key.
+    pub value: &'a [u8],
+    /// True if the copies have different values, so that the table's policy must choose one.
+    pub has_conflict: bool,
+}
+
+/// The objects of a bag at one moment. Counts and searches take logarithmic time, however many
+/// objects are hidden or expired.
+pub trait BagSnapshot: Send + Sync {
+    /// Changes the object in `record`, in this snapshot only. `None` removes the object.
+    fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>);
+
+    /// Returns the objects of `key` that are visible at `now`, as a set. `None` if there are none.
+    fn objects(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
+
+    /// Passes the records of these objects to `see`, until it returns false.
+    fn records(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(&[u8]) -> bool);
+
+    /// Passes the records under `key` in which `owner` has a stored copy to `see`, until it returns
+    /// false. [`BagSnapshot::set`] does not change these.
+    fn records_of(&self, owner: Incarnation, key: &[u8], see: &mut dyn FnMut(&[u8]) -> bool);
+
+    /// Returns the number of keys that have a visible object at `now`.
+    fn keys(&self, now: Millis) -> usize;
+
+    /// Returns the one of these keys that `dice` selects.
+    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
+
+    /// Passes about `count` of these keys to `see`, in an order that all nodes share. Returns the
+    /// next cursor. A page may be empty where many keys have expired.
+    fn scan(&self, cursor: u64, count: usize, now: Millis, see: &mut dyn FnMut(&[u8])) -> u64;
 }
 
 /// Passes the records of the objects under the `key` of a bag to `see`, until it breaks.

@@ -1,19 +1,29 @@
 //! The conditions under which a table is written.
 
+use crate::error::StringsOnly;
 use crate::time::ClockOffset;
 use serde::{Deserialize, Serialize};
-use tombolo_core::{Consistency, Declaration, Evict, Kind, Millis};
+use tombolo_core::{Consistency, Declaration, Evict, Kind, Millis, OwnerDown, Policy};
 
 /// The settings of a table that transactions obey. Most come from its declaration.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
+    /// The reason for the lack of collections.
+    ///
+    /// Invariant: `strings_only.is_none() == has_collections`.
+    pub strings_only: Option<StringsOnly>,
     /// True if the table is a bag, and one transaction reaches all its keys.
     pub is_bag: bool,
+    /// True if each owner that adds an object to a bag gets a copy of its own. Otherwise the last
+    /// write of an object replaces all earlier ones.
+    pub keeps_copies: bool,
     /// True if the records can have [conflicts](crate::Records::conflict). Only a caller that gives
     /// them a function sets this: that of a program, or `merge_only`, which never decides.
     pub has_function: bool,
+    /// True if the table's conflict function can decide that a key is deleted.
+    pub function_may_delete: bool,
     /// True if the leader orders every write.
     pub is_ordered: bool,
     /// True if each site has a leader of its own. Such a table is ordered too.
@@ -35,8 +45,13 @@ impl Rules {
     pub fn of(declaration: &Declaration) -> Rules {
         Rules {
             has_collections: declaration.takes_collections(),
+            strings_only: StringsOnly::of(declaration),
             is_bag: declaration.kind == Kind::Bag,
+            keeps_copies: declaration.kind == Kind::Bag
+                && declaration.owner_down == OwnerDown::Hide
+                && declaration.policy != Policy::LastWriterWins,
             has_function: false,
+            function_may_delete: matches!(declaration.policy, Policy::Resolve(_) | Policy::Lua(_)),
             is_ordered: declaration.consistency != Consistency::Eventual,
             is_zonal: declaration.is_zonal(),
             is_strict: declaration.is_strict(),

@@ -2,7 +2,7 @@
 
 use crate::encoding::RESERVED;
 use crate::error::TransactionError;
-use crate::meter::LOOKUP;
+use crate::meter::{LOOKUP, VISIT};
 use crate::rules::Rules;
 use crate::transaction::{Start, Transaction};
 use crate::written_keys::{Spot, WrittenKeys};
@@ -19,8 +19,20 @@ const COUNTED: usize = 4 * STEP;
 /// Number of steps after which that count is given up, because of the remains of deleted keys.
 const COUNTING_STEPS: usize = 8;
 
+/// Units of work for a step of a scan that passes over the most hidden records that a step may.
+const HIDDEN_STEP: u64 = 4_096 * VISIT;
+
 /// Number of random keys that are tried before one is searched for.
 const DRAWS: usize = 16;
+
+/// The keys that a scan passes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanView {
+    /// The keys that exist for readers.
+    Shown,
+    /// Also the keys that a conflict function has deleted, but whose siblings are still stored.
+    Stored,
+}
 
 impl<'a> Transaction<'a> {
     /// Continues a scan of the keys at `cursor`, or starts one at 0. Passes about `count` keys to
@@ -28,7 +40,30 @@ impl<'a> Transaction<'a> {
     ///
     /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
     /// scan: a key that another writer adds meanwhile may be missing.
-    pub fn scan(&mut self, cursor: u64, count: usize, mut see: impl FnMut(&[u8])) -> u64 {
+    pub fn scan(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
+        if !self.function_may_have_deleted() {
+            return self.scan_stored(cursor, count, see);
+        }
+        // As after a read of a conflict, a transaction that may not call the function has to run
+        // again where it may.
+        self.is_undecided |= !self.asks() && self.writes.is_some();
+        self.scan_view(ScanView::Shown, cursor, count, see)
+    }
+
+    /// Does [`Transaction::scan`], but also passes the keys that a conflict function has deleted
+    /// and whose siblings are still stored. Use it to find keys to delete. Siblings that outlived a
+    /// flush would return if the table got another function.
+    pub fn scan_stored(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
+        self.scan_view(ScanView::Stored, cursor, count, see)
+    }
+
+    fn scan_view(
+        &mut self,
+        view: ScanView,
+        cursor: u64,
+        count: usize,
+        mut see: impl FnMut(&[u8]),
+    ) -> u64 {
         if self.has_sets() {
             return self.scan_bag(cursor, count, &mut see);
         }
@@ -49,7 +84,7 @@ impl<'a> Transaction<'a> {
         // The lowest bit of a cursor says that the scan is past the collections.
         let mut from = cursor >> 1;
         if cursor & 1 == 0 && self.takes_collections() {
-            from = self.scan_from((false, from), count, &mut |key| {
+            from = self.scan_from(view, (false, from), count, &mut |key| {
                 left = left.saturating_sub(1);
                 see(key);
             });
@@ -57,13 +92,19 @@ impl<'a> Transaction<'a> {
                 return from << 1 | u64::from(from == 0);
             }
         }
-        let next = self.scan_from((true, from), left, &mut see);
+        let next = self.scan_from(view, (true, from), left, &mut see);
         if next == 0 { 0 } else { next << 1 | 1 }
     }
 
     /// Passes about `count` strings or collections to `see`, stored and written ones alike. Returns
     /// the next cursor among them.
-    fn scan_from(&self, first: Spot, count: usize, see: &mut dyn FnMut(&[u8])) -> u64 {
+    fn scan_from(
+        &self,
+        view: ScanView,
+        first: Spot,
+        count: usize,
+        see: &mut dyn FnMut(&[u8]),
+    ) -> u64 {
         let (are_strings, from) = first;
         let writes = self.writes.as_deref();
         let index = writes.and_then(|writes| writes.keys.as_deref());
@@ -71,12 +112,24 @@ impl<'a> Transaction<'a> {
         let end = written().skip(count).map(|(cursor, _)| cursor).find(|cursor| *cursor > from);
         let mut see_stored = |key: &[u8]| {
             let is_written = writes.is_some_and(|writes| writes.concern(key));
-            if !is_written && end.is_none_or(|end| self.records.cursor_of(key) < end) {
+            if !is_written
+                && end.is_none_or(|end| self.records.cursor_of(key) < end)
+                && (view == ScanView::Stored || !self.is_deleted_by_function(key))
+            {
                 see(key);
             }
         };
         let next = if are_strings {
-            self.records.scan_strings(from, count, self.start.now, &mut see_stored)
+            let mut visible = 0;
+            let next = self.records.scan_strings(from, count, self.start.now, &mut |key| {
+                visible += 1;
+                see_stored(key);
+            });
+            // Only many hidden records end a step early. If the meter halts, the next step stops.
+            if next > 0 && visible < count {
+                _ = self.charge(HIDDEN_STEP, 0);
+            }
+            next
         } else {
             let mut stored = self.as_stored();
             self.records.scan_collections(from, count, &mut |found| {
@@ -102,9 +155,13 @@ impl<'a> Transaction<'a> {
 
     /// Returns a random key, if there is any.
     pub fn random_key(&mut self) -> Option<Box<[u8]>> {
+        if self.has_sets() {
+            return self.random_bag_key();
+        }
         for _ in 0..DRAWS {
-            let drawn = self.records.any_key(self.random(), self.start.now);
-            if let Some(key) = drawn.filter(|key| self.exists(key)) {
+            // A draw that finds nothing has walked all records, for example those of ended leases.
+            let Some(key) = self.records.any_key(self.random(), self.start.now) else { break };
+            if self.exists(&key) {
                 return Some(key);
             }
         }
@@ -126,15 +183,18 @@ impl<'a> Transaction<'a> {
             return self.clear_bag();
         }
         let mut keys: Vec<Box<[u8]>> = Vec::new();
-        self.for_each_key(|key| keys.push(key.into()));
+        let mut cursor = self.scan_stored(0, STEP, |key| keys.push(key.into()));
+        while cursor > 0 {
+            cursor = self.scan_stored(cursor, STEP, |key| keys.push(key.into()));
+        }
         keys.into_iter().try_for_each(|key| self.delete(&key).map(drop))
     }
 
     /// Returns the number of keys. Among more than some thousand, one that has expired counts until
-    /// it is removed, as in Redis. The time grows only with the keys of a bag.
+    /// it is removed, as in Redis. The count of a bag is always exact.
     pub fn keys(&mut self) -> usize {
         if self.has_sets() {
-            return self.bag_keys().len();
+            return self.count_bag_keys();
         }
         self.index_written_keys();
         let mut stored = self.as_stored();
@@ -145,10 +205,12 @@ impl<'a> Transaction<'a> {
         index.applied_to(counted)
     }
 
-    /// Does [`Transaction::keys`], but never counts a key that a lease hides. While there are such
-    /// keys, this takes time in proportion to the size of the table.
+    /// Does [`Transaction::keys`], but never counts a key that a lease hides or that a conflict
+    /// function has deleted. This takes time in proportion to the size of the table while a
+    /// function may have deleted keys, and for a moment after a lease with many keys has ended.
     pub fn shown_keys(&mut self) -> usize {
-        if self.has_sets() || !self.records.leases_hide() {
+        let is_counted = self.records.hidden_keys().is_some() && !self.function_may_have_deleted();
+        if self.has_sets() || is_counted {
             return self.keys();
         }
         let mut keys = 0;
@@ -158,8 +220,9 @@ impl<'a> Transaction<'a> {
 
     /// Returns the number of keys of a transaction that has no writes.
     fn count_stored(&mut self) -> usize {
-        let with_expired = self.records.keys();
-        if with_expired == 0 || with_expired > COUNTED {
+        let stored = self.records.keys();
+        let with_expired = stored.saturating_sub(self.records.hidden_keys().unwrap_or(0));
+        if with_expired == 0 || stored > COUNTED {
             return with_expired;
         }
         let mut keys = 0;
@@ -201,7 +264,7 @@ impl<'a> Transaction<'a> {
     fn as_stored(&self) -> Transaction<'a> {
         // A walk over the keys is no use of them.
         let rules = Rules { evict: Evict::NoEviction, ..self.start.rules };
-        let start = Start::reading(rules, self.start.now, 0).asking(false);
+        let start = Start::reading(rules, self.start.now, 0).asking(self.asks());
         let mut stored = Transaction::new(self.records, start);
         stored.meter.clone_from(&self.meter);
         stored

@@ -17,6 +17,7 @@ pub mod rdb;
 pub mod spec;
 mod table;
 
+pub use commands::{EVENT_CHANNELS, OWN_TOPICS, SHARD_TOPICS, check_publish};
 pub use commands::{LEASE_ROWS, check_flush_mode, pong};
 pub use execute::{Announces, Errand, Manners, Ticket, Waiters, Yields, notification};
 pub use execute::{

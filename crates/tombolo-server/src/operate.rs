@@ -14,6 +14,7 @@ use tombolo_redis::acl::OWN_TABLES;
 use crate::conflicts::ConflictsView;
 use crate::databases::{self, DEFAULT_TABLE, USERS};
 use crate::declare::{DeclarationChanges, PATIENCE};
+use crate::rights::Rights;
 
 /// Default limit of entries in a list of conflicts.
 pub(crate) const LISTED: usize = 1_000;
@@ -21,6 +22,8 @@ pub(crate) const LISTED: usize = 1_000;
 pub(crate) const MOST_LISTED: usize = 100_000;
 /// Limit on the bytes of keys and values in one list. Its first entry may exceed it.
 const LISTED_BYTES: usize = 16 << 20;
+/// Number of undecided keys that are copied under one hold of a table's lock.
+const KEYS_PER_LOCK: usize = 1_024;
 
 /// Error of an operator's action. The action changed nothing.
 #[derive(Debug, thiserror::Error)]
@@ -232,15 +235,33 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), OperationError> 
 }
 
 /// Lists the newest conflicts of the tables: at most `limit` entries and as many undecided keys.
-pub(crate) fn conflicts(tables: &[RawTable], limit: usize) -> ConflictsView {
+///
+/// A restricted user gets only the conflicts of keys that the user may read, and the counts in the
+/// result cover only those. The filter comes before the limit, so that the conflicts of other keys
+/// cannot crowd out the user's own.
+pub(crate) async fn conflicts(
+    tables: &[RawTable],
+    limit: usize,
+    rights: Rights<'_>,
+) -> ConflictsView {
     let mut conflicts = Vec::new();
     let mut undecided = Vec::new();
     let mut ledgers = BTreeMap::new();
     for table in tables {
-        ledgers.insert(table.name().to_owned(), table.ledger());
+        let mut ledger = table.ledger();
+        let mut logged = table.conflicts();
+        if rights.user.is_unrestricted() {
+            undecided.extend(table.undecided(limit));
+        } else {
+            logged.retain(|conflict| rights.may_read_record(table, &conflict.key));
+            let (keys, total) = readable_undecided_keys(table, limit, rights).await;
+            undecided.extend(table.undecided_among(&keys));
+            ledger.kept = logged.len();
+            ledger.undecided = total;
+        }
+        ledgers.insert(table.name().to_owned(), ledger);
         // A ledger has its oldest entry first.
-        conflicts.extend(table.conflicts().into_iter().rev().take(limit));
-        undecided.extend(table.undecided(limit));
+        conflicts.extend(logged.into_iter().rev().take(limit));
         // Truncate after each table rather than at the end, which bounds the memory to one table's
         // conflicts beyond the limit. The sort is stable: entries of the same millisecond keep
         // their ledger's order.
@@ -260,6 +281,34 @@ pub(crate) fn conflicts(tables: &[RawTable], limit: usize) -> ConflictsView {
     let conflicts_left_out = total(|ledger| ledger.kept).saturating_sub(conflicts.len());
     let undecided_left_out = total(|ledger| ledger.undecided).saturating_sub(undecided.len());
     ConflictsView { conflicts, undecided, ledgers, conflicts_left_out, undecided_left_out }
+}
+
+/// Returns the first `limit` undecided keys that the user may read, and the count of all such keys.
+async fn readable_undecided_keys(
+    table: &RawTable,
+    limit: usize,
+    rights: Rights<'_>,
+) -> (Vec<Box<[u8]>>, usize) {
+    let mut readable = Vec::new();
+    let mut total = 0;
+    let mut from = Vec::new();
+    loop {
+        let mut page = table.undecided_keys(&from, KEYS_PER_LOCK);
+        let is_last_page = page.len() < KEYS_PER_LOCK;
+        if let Some(last) = page.last() {
+            // The smallest key that is greater than `last`.
+            from = [&last[..], &[0]].concat();
+        }
+        // This check takes locks of the node, so it must not run under the table's lock.
+        page.retain(|key| rights.may_read_record(table, key));
+        total += page.len();
+        readable.extend(page);
+        readable.truncate(limit);
+        if is_last_page {
+            return (readable, total);
+        }
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Cuts a list to `limit` entries and [`LISTED_BYTES`].

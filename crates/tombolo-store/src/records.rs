@@ -1,6 +1,6 @@
 //! The memory of a table.
 
-use crate::collections::Collections;
+use crate::collections::{BagIndex, BagRecords, Collections};
 use crate::index::Index;
 use crate::map::Map;
 use crate::record::Record;
@@ -8,6 +8,8 @@ use crate::uses::Uses;
 use crate::view::Lens;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use tombolo_core::{EntryRef, Millis, VisibleOwners};
+use tombolo_data::Objects;
 use tombolo_data::encoding::PartKey;
 
 /// The memory of one table, shared by both ends.
@@ -18,20 +20,25 @@ pub struct Records {
     /// pass millions of them. A key is added after its first value, and removed after its last. So
     /// a key that holds a value all the time is always found.
     pub(crate) index: Option<Index>,
+    /// The index of the objects, if the table is a bag.
+    pub(crate) bag: Option<BagIndex>,
     pub(crate) collections: Collections,
     pub(crate) lens: Lens,
     /// Number of bytes of all values, with their keys. Only the writer changes it.
     pub(crate) bytes: AtomicUsize,
     /// Number of keys that hold a value and belong to no collection. Only the writer changes it.
     pub(crate) strings: AtomicUsize,
+    /// Number of keys in `map` that have more than one entry. Only the writer changes it.
+    pub(crate) keys_with_siblings: AtomicUsize,
     /// Sequence lock of single changes: increased before and after each of a record.
     pub(crate) changes: AtomicU64,
     /// Sequence lock of batches: increased before and after each becomes visible.
     pub(crate) commits: AtomicU64,
     /// True while the table is catching up. Set before the first change that makes it so.
     pub(crate) is_catching_up: AtomicBool,
-    /// See [`Store::show_leases_hide`](tombolo_core::Store::show_leases_hide).
-    pub(crate) leases_hide: AtomicBool,
+    /// See [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys). `usize::MAX` stands
+    /// for `None`.
+    pub(crate) hidden_keys: AtomicUsize,
     pub(crate) uses: Uses,
 }
 
@@ -40,6 +47,14 @@ impl Records {
     #[inline]
     pub(crate) fn part(&self, key: &[u8]) -> Option<Record> {
         self.collections.record(key, PartKey::parse(key)?)
+    }
+
+    /// Calls `look` with the record of `key`, whether or not that belongs to a collection.
+    fn with_record<R>(&self, key: &[u8], look: impl FnOnce(Option<&Record>) -> R) -> R {
+        let part = self.part(key);
+        let pin = self.map.pin();
+        let plain = pin.get(key);
+        look(part.as_ref().or(plain.as_deref()))
     }
 
     /// Notes the beginning or the end of a change. Only the writer calls this. The changes of a
@@ -52,5 +67,26 @@ impl Records {
         self.changes.store(self.changes.load(Ordering::Relaxed) + 1, Ordering::Release);
         // The fence keeps the change behind the count of its beginning.
         fence(Ordering::Release);
+    }
+}
+
+impl BagRecords for Records {
+    fn owners(&self) -> Option<Arc<VisibleOwners>> {
+        self.lens.owners()
+    }
+
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.with_record(key, |record| {
+            record.into_iter().flat_map(Record::shown).for_each(|event| see(event.entry()));
+        });
+    }
+
+    fn chosen_value(&self, key: &[u8], now: Millis) -> Option<Vec<u8>> {
+        let look = self.lens.look(|| now);
+        self.with_record(key, |record| look.show(key, record, |it| it?.value.map(<[u8]>::to_vec)))
+    }
+
+    fn form(&self) -> Objects {
+        self.lens.objects().unwrap_or(Objects(None))
     }
 }

@@ -1,12 +1,12 @@
 //! The store as the rules of the data types read it.
 
-use crate::collections::Collection;
+use crate::collections::{BagRecords, BagView, Collection};
 use crate::reader::Reader;
 use crate::view::Shown;
 use std::ops::{Bound, ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tombolo_core::{Entry, EntryRef, Incarnation, Millis};
+use tombolo_core::{Entry, EntryRef, Millis, VisibleOwners};
 use tombolo_data::Objects;
 use tombolo_data::{self as data, Collection as _, Due, Sampled, Subject, TransactionError, Usage};
 
@@ -24,6 +24,10 @@ impl data::Records for Reader {
         is_open.then(|| siblings.iter().map(|kept| kept.entry().to_entry()).collect())
     }
 
+    fn has_siblings(&self) -> bool {
+        self.records.keys_with_siblings.load(Relaxed) > 0
+    }
+
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError> {
         let siblings: Vec<_> = siblings.iter().map(Entry::as_ref).collect();
         match self.records.lens.function().map(|view| view.view(key, &siblings)) {
@@ -33,16 +37,20 @@ impl data::Records for Reader {
     }
 
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
-        let pin = self.records.map.pin();
-        pin.get(key).iter().flat_map(|record| record.shown()).for_each(|it| see(it.entry()));
+        self.records.entries(key, see);
     }
 
-    fn owners(&self) -> Option<Arc<[Incarnation]>> {
+    fn owners(&self) -> Option<Arc<VisibleOwners>> {
         self.records.lens.owners()
     }
 
     fn objects(&self) -> Option<Objects> {
         self.records.lens.objects()
+    }
+
+    fn bag(&self, may_go_on: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn data::BagSnapshot>> {
+        let index = self.records.bag.as_ref()?;
+        Some(Box::new(BagView::of(index, Arc::clone(&self.records) as _, may_go_on)?))
     }
 
     fn ascend(
@@ -128,8 +136,8 @@ impl data::Records for Reader {
         self.strings() + self.collections().len()
     }
 
-    fn leases_hide(&self) -> bool {
-        self.records.leases_hide.load(Relaxed)
+    fn hidden_keys(&self) -> Option<usize> {
+        Some(self.records.hidden_keys.load(Relaxed)).filter(|count| *count != usize::MAX)
     }
 
     fn bytes(&self) -> usize {

@@ -143,6 +143,12 @@ impl Siblings {
         found.take(most).collect()
     }
 
+    /// Returns the alarm of `key`, if the key waits for a decision.
+    pub fn undecided_key(&self, key: &[u8]) -> Option<Undecided> {
+        let (since, cause) = self.keys.get(key)?.clone()?;
+        Some(Undecided { key: key.into(), since, cause })
+    }
+
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
     /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
     pub(super) fn resolvable<S: Store>(

@@ -48,6 +48,11 @@ impl<S: Store> Table<S> {
         self.content.conflicts().siblings().undecided(from, most)
     }
 
+    /// Returns the alarm of `key`, if the key waits for a decision.
+    pub fn undecided_key(&self, key: &[u8]) -> Option<Undecided> {
+        self.content.conflicts().siblings().undecided_key(key)
+    }
+
     /// Returns the next keys that can be resolved: their siblings are all stable, not yet outcomes,
     /// and raise no alarm. Examines at most `most` keys, and fewer if their values are large.
     pub fn resolvable(&mut self, now: Millis, most: usize) -> Vec<Resolvable> {

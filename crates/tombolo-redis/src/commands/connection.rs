@@ -30,6 +30,33 @@ pub(super) const PUBSUB_ROWS: &[Spec] = &[
         Publish { is_shard: true }).channels(Channels::First),
 ];
 
+/// Prefix of the channels on which a node tells its clients of cluster events, such as `down n1`.
+pub const EVENT_CHANNELS: &str = "__tombolo__:";
+
+/// Prefix of the topics that nodes use among themselves. No client can use these topics.
+pub const OWN_TOPICS: &[u8] = b"\0tombolo:";
+
+/// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
+pub const SHARD_TOPICS: &[u8] = b"\0shard:";
+
+/// Checks the channel of a PUBLISH or SPUBLISH. Programs act on the events of the cluster, for
+/// example by cleaning up after a node that is down, so no client may forge such an event.
+///
+/// # Errors
+///
+/// If only the server may publish on the channel.
+pub fn check_publish(channel: &[u8]) -> Done {
+    // A message on such a topic reaches the subscribers of the shard channel behind the prefix.
+    let name = channel.strip_prefix(SHARD_TOPICS).unwrap_or(channel);
+    if name.starts_with(EVENT_CHANNELS.as_bytes()) || name.starts_with(OWN_TOPICS) {
+        return Err(Failure::other(
+            "ERR the channel belongs to the server, so clients cannot publish on it; choose \
+             another name",
+        ));
+    }
+    Ok(())
+}
+
 /// Replies to the PING of a client without subscriptions.
 ///
 /// # Errors

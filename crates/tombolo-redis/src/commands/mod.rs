@@ -27,7 +27,7 @@ mod string;
 mod waits;
 
 pub(crate) use arguments::parse_database;
-pub use connection::pong;
+pub use connection::{EVENT_CHANNELS, OWN_TOPICS, SHARD_TOPICS, check_publish, pong};
 pub use leases::LEASE_ROWS;
 pub use server::check_flush_mode;
 pub(crate) use waits::supply;

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     acl::{Denied, Request, User},
-    commands::{parse_database, pong, supply},
+    commands::{check_publish, parse_database, pong, supply},
     lua::{self, Ask, Script, Text},
     protocol::{Args, Failure, Reply, parse_i64},
     spec::{Done, Executed, Group, READ, REMOVES, Run, ScriptKind, Spec, WRITE},
@@ -166,7 +166,7 @@ impl<'e> Executor<'e> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.notes.messages.len();
         transaction.show_sets();
-        let borrows = spec.has(REMOVES)
+        let borrows = self.host.commands.checked_as(spec, args).0.has(REMOVES)
             && (self.is_exec || self.is_script || transaction.is_strict() || !spec.has_portions());
         if borrows && let Some(overseer) = transaction.meter().and_then(Meter::overseer) {
             overseer.begin_removal();
@@ -312,7 +312,7 @@ impl<'e> Executor<'e> {
             }
             Run::OfUser(run) => {
                 self.has_begun = true;
-                run(transaction, self.header.manners.user, args, reply)?;
+                run(transaction, self.header.manners.client_user(), args, reply)?;
             }
             Run::Pop(pop) => {
                 // As in Redis, a bad timeout is an error even if there is an element.
@@ -375,6 +375,7 @@ impl<'e> Executor<'e> {
 
     /// Notes a message. It is sent after the commit, so the reply counts no receivers.
     fn publish(&mut self, is_shard: bool, args: Args<'_>, reply: &mut Reply) -> Done {
+        check_publish(args.at(1))?;
         // Messages travel to the client's node with the replies, and have the same limit.
         if self.noted > self.header.max_reply {
             return Err(Failure::ReplyTooLarge(self.header.max_reply));

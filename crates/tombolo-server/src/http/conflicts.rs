@@ -19,7 +19,8 @@ pub(super) async fn list(Call(caller, query): Call<ConflictsQuery>) -> Answer {
     if !(1..=MOST_LISTED).contains(&limit) {
         return Err(bad(format!("limit is a number from 1 to {MOST_LISTED}")));
     }
-    let view = operate::conflicts(&tables(&caller, query.table.as_deref())?, limit);
+    let tables = tables(&caller, query.table.as_deref())?;
+    let view = operate::conflicts(&tables, limit, caller.rights()).await;
     let mut share = caller.budget.share(0);
     for conflict in &view.conflicts {
         let values = conflict.kept.iter().chain(&conflict.lost).flat_map(|it| it.value.as_deref());

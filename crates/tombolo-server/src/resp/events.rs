@@ -1,11 +1,9 @@
 //! The channels on which a node tells its clients of other nodes, and of conflicts.
 
 use tombolo::{Node, NodeEvent};
+use tombolo_redis::EVENT_CHANNELS;
 
 use crate::rights::Rights;
-
-/// The beginning of all these channels.
-const ALL: &str = "__tombolo__:";
 
 /// The channel of `up NAME` and `down NAME`.
 const NODES: &str = "__tombolo__:node";
@@ -24,7 +22,7 @@ pub(super) fn publish(node: &Node, event: &NodeEvent) {
         NodeEvent::Conflict { table, key, .. } => {
             node.publish_here(format!("{CONFLICTS}{table}"), key);
         }
-        NodeEvent::Missed { .. } => node.cut_off_subscribers(ALL),
+        NodeEvent::Missed { .. } => node.cut_off_subscribers(EVENT_CHANNELS),
         _ => {}
     }
 }

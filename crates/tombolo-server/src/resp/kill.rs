@@ -4,9 +4,6 @@ use std::cell::{Cell, RefCell};
 
 use tombolo::{Node, Subscriber};
 
-/// Beginning of the topics that belong to the server. No client can use them.
-pub(crate) const OWN_TOPICS: &[u8] = b"\0tombolo:";
-
 const TOPIC: &[u8] = b"\0tombolo:kill";
 
 /// Bytes of messages that may wait for a script. More end it, too.

@@ -263,7 +263,9 @@ fn a_conflict_of_users_concerns_only_those_who_may_do_everything() {
     });
     let noted = conflicts(&mut admins[at]);
     let mut reader = servers[at].connect_as("reader", "secret");
-    assert_eq!(conflicts(&mut reader), json!([]));
+    reader.refused("tombolo conflicts table tombolo:users", &["NOPERM"]);
+    reader.call("hello 3");
+    assert_eq!(reader.call("tombolo conflicts")["conflicts"], json!([]));
     let undo = format!("tombolo undo {}", noted[0]["id"].as_str().unwrap());
     reader.refused(&undo, &["has an entry"]);
     admins[at].ask(&undo, "+OK|");
@@ -389,7 +391,7 @@ fn http_has_the_same_users() {
     assert_eq!(get("/api/v1/status").0, 200);
     let refused = |answer| web::refused(answer, 403, &["the user reader has no right"]);
     refused(get("/api/v1/record?table=default&key=other"));
-    refused(get("/api/v1/conflicts"));
+    assert_eq!(get("/api/v1/conflicts").0, 200);
     refused(get("/api/v1/backup"));
     refused(get("/api/v1/slowlog"));
     refused(get("/api/v1/record/members?table=default&key=other"));

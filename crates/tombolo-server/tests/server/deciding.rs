@@ -1,19 +1,19 @@
 //! Conflicts that a Redis client decides: by a function in Lua, or after an event.
 
 use crate::conflicts::declared;
-use crate::support::fleet::Fleet;
-use crate::support::{Client, cut, heal, server, until, whole};
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{Client, cut, heal, server, until, web, whole};
 use serde_json::{Value, json};
 use tombolo_world::{apply, simulated};
 
 /// Joins the letters of all values. Fails at a `!`, and deletes at a `-`.
-const UNION: &str = "local all, seen, letters = table.concat(values), {}, '' \
+pub const UNION: &str = "local all, seen, letters = table.concat(values), {}, '' \
     if all:find('!') then error('bad letter') end \
     if all:find('-', 1, true) then return redis.status_reply('DELETE') end \
     for letter in all:gmatch('.') do seen[letter] = true end \
     for letter in pairs(seen) do letters = letters .. letter end return letters";
 
-fn load(client: &mut Client, body: &str) {
+pub fn load(client: &mut Client, body: &str) {
     let function = format!("redis.register_function('union', function(keys, values) {body} end)");
     let library = format!("#!lua name=l\n{function}");
     client.command(&[b"function", b"load", b"replace", library.as_bytes()]);
@@ -102,6 +102,7 @@ fn a_worker_hears_of_each_of_many_conflicts_or_loses_its_connection() {
     let (servers, mut clients) = declared("policy merge_only");
     let mut worker = servers[0].connect();
     worker.call("subscribe __tombolo__:conflict:t");
+    worker.call("subscribe marks");
     cut(&servers);
     for (client, value) in clients.iter_mut().zip(["one", "two"]) {
         let pairs: Vec<_> = (0..5_000).map(|key| format!("{key} {value}")).collect();
@@ -110,8 +111,7 @@ fn a_worker_hears_of_each_of_many_conflicts_or_loses_its_connection() {
     heal(&servers);
     whole(&servers);
     tombolo_platform::task::sleep(std::time::Duration::from_secs(20));
-    let channel = "__tombolo__:conflict:t";
-    if clients[0].call(&format!("publish {channel} end")) != 0 {
+    if clients[0].call("publish marks end") != 0 {
         let keys = std::iter::repeat_with(|| worker.reply()[2].clone());
         assert_eq!(keys.take_while(|key| key != "end").count(), 5_000);
     }
@@ -132,4 +132,186 @@ fn a_decision_does_not_replace_what_the_writer_of_a_sibling_wrote_after_its_rest
     until("the write is here", || worker.call("get k") == "unseen");
     let dot = siblings[0]["dot"].as_str().unwrap();
     assert_eq!(worker.call(&format!("tombolo resolve t k delete if {dot}")), Value::Null);
+}
+
+#[apply(simulated)]
+fn clients_cannot_publish_on_the_channels_of_the_server() {
+    let (servers, [mut client, _]) = declared("policy newest");
+    let mut subscriber = servers[0].connect();
+    subscriber.call("hello 3");
+    subscriber.call("psubscribe __tombolo__:*");
+    subscriber.call("ssubscribe __tombolo__:node");
+    let reason = "belongs to the server";
+    for command in ["publish", "spublish"] {
+        for channel in ["__tombolo__:node", "__tombolo__:conflict:t", "\0shard:__tombolo__:node"] {
+            let words = [command, channel, "forged"].map(str::as_bytes);
+            client.command(&words);
+            assert!(client.reply()["error"].as_str().unwrap().contains(reason));
+            let script: [&[u8]; 3] = [b"eval", b"return redis.call(unpack(ARGV))", b"0"];
+            client.command(&[script, words].concat());
+            assert!(client.reply()["error"].as_str().unwrap().contains(reason));
+            client.ask("multi", "+OK|");
+            client.command(&words);
+            client.expect("+QUEUED\r\n");
+            assert!(client.call("exec")[0]["error"].as_str().unwrap().contains(reason));
+        }
+    }
+    cut(&servers);
+    assert_eq!(subscriber.reply()[3], "down n2");
+}
+
+/// Returns the keys in one list of a reply to TOMBOLO CONFLICTS, sorted.
+fn keys_in<'a>(listing: &'a Value, list: &str) -> Vec<&'a str> {
+    let entries = listing[list].as_array().unwrap_or_else(|| panic!("{listing}"));
+    let mut keys: Vec<_> = entries.iter().map(|entry| entry["key"].as_str().unwrap()).collect();
+    keys.sort_unstable();
+    keys
+}
+
+#[apply(simulated)]
+fn a_worker_lists_only_the_conflicts_of_its_keys() {
+    let (servers, mut clients) = declared("policy merge_only");
+    clients[0].ask("acl setuser worker on >pw ~cart:* +@all -@admin db=t", "+OK|");
+    cut(&servers);
+    for (client, value) in clients.iter_mut().zip(["one", "two"]) {
+        // These keys sort before those of the worker, and are more than one listing has.
+        let foreign: Vec<_> = (0..1_100).map(|key| format!("a{key} {value}")).collect();
+        client.ask(&format!("mset {} cart:1 {value} cart:2 {value}", foreign.join(" ")), "+OK|");
+    }
+    heal(&servers);
+    until("all keys are undecided", || {
+        clients[0].call("tombolo conflicts")["undecided_left_out"] == 102
+    });
+
+    let mut worker = servers[0].connect_as("worker", "pw");
+    worker.call("hello 3");
+    let listing = worker.call("tombolo conflicts table t");
+    assert_eq!(keys_in(&listing, "undecided"), ["cart:1", "cart:2"]);
+    assert!(keys_in(&listing, "conflicts").iter().all(|key| key.starts_with("cart:")));
+    assert_eq!([&listing["undecided_left_out"], &listing["conflicts_left_out"]], [0, 0]);
+    let listing = worker.call("tombolo conflicts limit 1 table t");
+    assert_eq!(keys_in(&listing, "undecided"), ["cart:1"]);
+    assert_eq!(listing["undecided_left_out"], 1);
+    worker.refused("tombolo conflicts", &["NOPERM"]);
+    worker.refused("tombolo conflicts table t table default", &["NOPERM"]);
+
+    let login = "Authorization: Bearer worker:pw\r\n";
+    let (code, body) = web::request(servers[0].http, "GET", "/api/v1/conflicts?table=t", login, "");
+    assert_eq!(code, 200, "{body}");
+    let listing: Value = serde_json::from_str(&body).unwrap();
+    assert_eq!(keys_in(&listing, "undecided"), ["cart:1", "cart:2"]);
+    assert_eq!(listing["ledgers"]["t"]["undecided"], 2);
+}
+
+#[apply(simulated)]
+fn a_user_that_may_not_read_hashes_is_not_shown_their_conflicts() {
+    let (servers, mut clients) = declared("policy newest");
+    clients[0].ask("acl setuser reader on >pw ~* +@read -@hash", "+OK|");
+    cut(&servers);
+    for (client, value) in clients.iter_mut().zip(["one", "two"]) {
+        client.ask(&format!("set string {value}"), "+OK|");
+        client.ask(&format!("hset hash field {value}"), ":1|");
+    }
+    heal(&servers);
+    // Only the node that has merged the values has the entries.
+    let mut at = 0;
+    until("both conflicts are noted", || {
+        at = 1 - at;
+        keys_in(&clients[at].call("tombolo conflicts table t"), "conflicts").len() == 2
+    });
+    let mut reader = servers[at].connect_as("reader", "pw");
+    reader.call("hello 3");
+    assert_eq!(keys_in(&reader.call("tombolo conflicts table t"), "conflicts"), ["string"]);
+}
+
+/// Returns two nodes whose third member is down, so that no result of a conflict is written. The
+/// function of table 4 has deleted `gone` keys, has merged `kept`, and fails for `bad`.
+fn keys_deleted_by_the_function(consistency: &str, gone: usize) -> (Fleet, [Client; 2]) {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    let mut admin = fleet["n1"].connect();
+    load(&mut admin, UNION);
+    let create = format!("tombolo create t policy lua(union) consistency {consistency} index 4");
+    admin.ask(&create, "+OK|");
+    let mut clients = ["n1", "n2"].map(|name| fleet.database(name, 4));
+    fleet.database("n3", 4);
+    fleet.stop("n3");
+    fleet.isolate("n1");
+    for (client, values) in clients.iter_mut().zip([["a", "a", "a"], ["-", "b", "!"]]) {
+        let pairs: Vec<_> = (0..gone).map(|key| format!("gone{key} {}", values[0])).collect();
+        for some_pairs in pairs.chunks(1_000) {
+            insist(client, &format!("mset {}", some_pairs.join(" ")));
+        }
+        insist(client, &format!("mset kept {} bad {}", values[1], values[2]));
+    }
+    fleet.servers().for_each(|server| server.node.admin().heal());
+    for (client, server) in clients.iter_mut().zip(fleet.servers()) {
+        let table = server.node.raw_table("t").unwrap();
+        let has_both_values =
+            |key: usize| table.siblings(format!("gone{key}").as_bytes()).len() == 2;
+        until("the tables are merged", || {
+            client.call("get kept") == "ab" && (0..gone).all(has_both_values)
+        });
+    }
+    (fleet, clients)
+}
+
+#[apply(simulated)]
+fn all_reads_agree_about_a_key_that_the_function_deleted() {
+    let sorted = |keys: &Value| {
+        let mut keys: Vec<String> = serde_json::from_value(keys.clone()).unwrap();
+        keys.sort_unstable();
+        keys
+    };
+    // DBSIZE counts the keys of a small table, and has a counter for a large one.
+    for (consistency, gone) in [("eventual", 1), ("ordered", 1), ("eventual", 4_200)] {
+        let (_fleet, mut clients) = keys_deleted_by_the_function(consistency, gone);
+        for client in &mut clients {
+            client.ask("exists gone0", ":0|");
+            client.ask("dbsize", ":2|");
+            assert_eq!(sorted(&client.call("keys *")), ["bad", "kept"]);
+            assert_eq!(sorted(&client.call("scan 0 count 100000")[1]), ["bad", "kept"]);
+            assert!(["bad", "kept"].contains(&client.call("randomkey").as_str().unwrap()));
+        }
+        let script = "redis.call('set', 'new', 'x') return {redis.call('dbsize'), \
+                      redis.call('keys', 'gone*')}";
+        assert_eq!(insist(&mut clients[1], &format!("eval \"{script}\" 0")), json!([3, []]));
+        clients[1].ask("multi", "+OK|");
+        for line in ["set gone0 back", "dbsize", "keys gone*"] {
+            clients[1].ask(line, "+QUEUED|");
+        }
+        assert_eq!(clients[1].call("exec"), json!(["OK", 4, ["gone0"]]));
+    }
+}
+
+#[apply(simulated)]
+fn a_flush_removes_the_siblings_of_a_key_that_the_function_deleted() {
+    let (_fleet, mut clients) = keys_deleted_by_the_function("eventual", 1);
+    clients[0].ask("flushdb", "+OK|");
+    for client in &mut clients {
+        assert_eq!(client.call("tombolo siblings gone0"), json!([]));
+    }
+}
+
+#[apply(simulated)]
+fn a_table_is_created_again_after_its_library_was_edited() {
+    const CREATE: &str = "tombolo create t policy lua(union) index 4";
+    let fleet = Fleet::new("n1 n2");
+    let mut clients = ["n1", "n2"].map(|name| fleet[name].connect());
+    load(&mut clients[0], UNION);
+    clients[0].ask(CREATE, "+OK|");
+    let table = fleet["n2"].node.raw_table("t").unwrap();
+    let first = table.declaration();
+    load(&mut clients[1], "return 'edited'");
+    clients[1].ask(CREATE, "+OK|");
+    clients[1].ask("function delete l", "+OK|");
+    clients[1].ask(CREATE, "+OK|");
+    assert!(table.declaration() == first && !table.was_altered());
+    assert_eq!(fleet["n2"].node.raw_table("tombolo:policies").unwrap().len(), 1);
+    clients[1].refused("tombolo create t policy lua(union) ttl 5000", &["is declared"]);
+    clients[1].refused("tombolo create t policy lua(other)", &["no function"]);
+
+    load(&mut clients[1], "return 'edited'");
+    clients[1].ask("tombolo alter t policy lua(union)", "+OK|");
+    assert_ne!(table.declaration(), first);
+    clients[1].ask(CREATE, "+OK|");
 }

@@ -1,11 +1,12 @@
 //! The write handle of a table.
 
+mod bags;
 mod batch;
 mod compacting;
 mod parts;
 
 use crate::capture::{Capture, Captures, Grain};
-use crate::collections::{self, Cleared, Collections};
+use crate::collections::{self, BagChanges, BagIndex, Cleared, Collections};
 use crate::index::Index;
 use crate::map::{Map, Writer};
 use crate::reader::Reader;
@@ -18,8 +19,8 @@ use compacting::Moving;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, Millis, Original};
-use tombolo_core::{Replacement, Store, Takes, VersionVector};
+use tombolo_core::{Cursor, Dot, EntryRef, Incarnation, LeaseId, Millis, Original};
+use tombolo_core::{Replacement, Store, Takes, VersionVector, VisibleOwners};
 use tombolo_data::encoding::{CollectionType, Lifetime, PartKey, RESERVED, Reach, Role, Sum};
 use tombolo_data::{Announcement, Arrivals, Subject};
 
@@ -43,6 +44,9 @@ pub enum Order {
     Hashed,
     /// Byte order. Adding and removing keys costs more, overwriting does not.
     Ordered,
+    /// Byte order, for a table whose keys are the composites of a bag. The store also keeps an
+    /// index by which the objects of a key are counted and paged in logarithmic time.
+    Bag,
 }
 
 impl Records {
@@ -55,16 +59,18 @@ impl Records {
         uses::reset_dice();
         let (writer, map) = Map::open(SHARD_BITS, seed, STEP);
         let (pages_writer, pages) = Map::open(SHARD_BITS, seed, PAGES_STEP);
-        let index = (order == Order::Ordered).then(Index::default);
+        let index = (order != Order::Hashed).then(Index::default);
         let records = Arc::new(Records {
             commits: 0.into(),
             is_catching_up: false.into(),
-            leases_hide: false.into(),
+            hidden_keys: 0.into(),
             strings: 0.into(),
+            keys_with_siblings: 0.into(),
             changes: 0.into(),
             collections: Collections::new(pages),
             map,
             index,
+            bag: (order == Order::Bag).then(BagIndex::default),
             lens: Lens::default(),
             bytes: AtomicUsize::default(),
             uses: Uses::default(),
@@ -74,6 +80,7 @@ impl Records {
             writer,
             pages: pages_writer,
             batch: Batch::default(),
+            bag_changes: BagChanges::default(),
             moving: Moving::default(),
             arrivals: Arrivals::default(),
             captures: Captures::default(),
@@ -92,6 +99,7 @@ pub struct ConcurrentStore {
     /// The collections, by their keys.
     pages: Writer<Record>,
     batch: Batch,
+    bag_changes: BagChanges,
     moving: Moving,
     arrivals: Arrivals,
     captures: Captures,
@@ -123,6 +131,20 @@ impl ConcurrentStore {
         self.pages.free_removed();
     }
 
+    /// Does [`Store::exchange`], except for the index of a bag.
+    #[inline]
+    fn exchange_record(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        let gone = &mut Gone::Chosen(takes);
+        let part = PartKey::parse(key);
+        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
+        self.arrivals.note(key, new.and_then(|entry| entry.value));
+        match part {
+            Some(part) => self.replace_part(key, part, gone, new),
+            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
+            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
+        }
+    }
+
     /// Replaces the record of a key that belongs to no collection with the result of `change`.
     fn change(&mut self, key: &[u8], change: impl FnOnce(Option<&Record>) -> Option<Record>) {
         let is_listed = |record: Option<&Record>| record.is_some_and(Record::has_value);
@@ -134,6 +156,12 @@ impl ConcurrentStore {
         let before = old.as_deref().map_or(0, Record::size);
         let after = new.as_ref().map_or(0, Record::size);
         self.records.count_change(self.is_committing);
+        let has_siblings = |record: &Record| record.events().len() > 1;
+        match (old.as_deref().is_some_and(has_siblings), new.as_ref().is_some_and(has_siblings)) {
+            (false, true) => _ = self.records.keys_with_siblings.fetch_add(1, Ordering::Relaxed),
+            (true, false) => _ = self.records.keys_with_siblings.fetch_sub(1, Ordering::Relaxed),
+            _ => {}
+        }
         match new {
             Some(record) => place.put(record),
             None => place.remove(),
@@ -143,7 +171,8 @@ impl ConcurrentStore {
             self.records.strings.store(strings - usize::from(was), Ordering::Relaxed);
             self.records.collections.note_string(key, is);
         }
-        match &self.records.index {
+        // A range must not have to pass the grants and terms of all leases.
+        match self.records.index.as_ref().filter(|_| !key.starts_with(&LeaseId::RECORDS)) {
             Some(index) if is && !was => index.insert(key),
             Some(index) if was && !is => index.remove(key),
             _ => {}
@@ -189,14 +218,9 @@ impl Store for ConcurrentStore {
     }
 
     fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
-        let gone = &mut Gone::Chosen(takes);
-        let part = PartKey::parse(key);
-        self.captures.keep(&self.records, part.map_or(key, |part| part.key));
-        self.arrivals.note(key, new.and_then(|entry| entry.value));
-        match part {
-            Some(part) => self.replace_part(key, part, gone, new),
-            None if self.batch.is_open => self.replace_in_batch(key, gone, new),
-            None => self.change(key, |old| Record::replaced(key, old, gone, new)),
+        match self.is_object(key) {
+            true => self.exchange_object(key, takes, new),
+            false => self.exchange_record(key, takes, new),
         }
     }
 
@@ -206,7 +230,12 @@ impl Store for ConcurrentStore {
     }
 
     fn commit(&mut self) {
+        self.prepare_bag_commit();
         self.commit_batch();
+    }
+
+    fn reindex_step(&mut self, most: usize) -> bool {
+        self.records.bag.as_ref().is_some_and(|bag| bag.reindex_step(&*self.records, most))
     }
 
     fn growth<'a>(
@@ -225,7 +254,8 @@ impl Store for ConcurrentStore {
             structure(key, beside);
             certain
         };
-        changes.chunk_by(|one, other| collection(one) == collection(other)).map(growth).sum()
+        let runs = changes.chunk_by(|one, other| collection(one) == collection(other));
+        runs.map(growth).chain(changes.iter().map(|change| self.bag_index_growth(change))).sum()
     }
 
     fn clear_markers(&self) -> &BTreeSet<Box<[u8]>> {
@@ -315,14 +345,31 @@ impl Store for ConcurrentStore {
         self.cleared.take()
     }
 
-    fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
-        // A `BTreeSet` iterates in sorted order, which `show_owners` requires.
-        let up = up.map(|up| up.iter().copied().collect::<Arc<[Incarnation]>>());
-        self.records.lens.show_owners(up);
+    fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
+        let owners = owners.cloned().map(Arc::new);
+        if self.batch.is_open {
+            self.batch.owners = Some(owners);
+            if self.records.bag.is_some() {
+                self.bag_changes.note_owners(turned);
+            }
+            return;
+        }
+        let bag = self.records.bag.as_ref().map(BagIndex::lock_for_change);
+        self.records.count_change(false);
+        self.records.lens.show_owners(owners);
+        self.records.count_change(false);
+        if let Some(mut bag) = bag {
+            bag.follow_owners(turned, &*self.records);
+        }
     }
 
-    fn show_leases_hide(&mut self, hides_any: bool) {
-        self.records.leases_hide.store(hides_any, std::sync::atomic::Ordering::Relaxed);
+    fn show_hidden_keys(&mut self, count: Option<usize>) {
+        let count = count.unwrap_or(usize::MAX);
+        if self.batch.is_open {
+            self.batch.hidden_keys = Some(count);
+        } else {
+            self.records.hidden_keys.store(count, Ordering::Relaxed);
+        }
     }
 
     fn show_catching_up(&mut self, is_catching_up: bool) {

@@ -148,11 +148,23 @@ impl RawTable {
     /// Returns at most `most` of the keys that the policy leaves undecided. They wait for a write
     /// or for [`RawTable::resolve`]. The list ends with the key at which it has 16 MiB of values.
     pub fn undecided(&self, most: usize) -> Vec<Undecided> {
+        self.undecided_among(&self.undecided_keys(&[], most))
+    }
+
+    /// Returns at most `most` undecided keys in ascending order, starting at the key `from`.
+    pub fn undecided_keys(&self, from: &[u8], most: usize) -> Vec<Box<[u8]>> {
+        let undecided = self.peek(|machine| machine.undecided(from, most));
+        undecided.into_iter().map(|open| open.key).collect()
+    }
+
+    /// Returns the details of those `keys` that are still undecided. The list ends with the key at
+    /// which it has 16 MiB of values.
+    pub fn undecided_among(&self, keys: &[Box<[u8]>]) -> Vec<Undecided> {
         let writers = self.writers();
         let mut all: Vec<Undecided> = Vec::new();
         let mut bytes = 0;
         self.with(|machine| {
-            for open in machine.undecided(&[], most) {
+            for open in keys.iter().filter_map(|key| machine.undecided_key(key)) {
                 if bytes >= UNDECIDED_BYTES {
                     return;
                 }

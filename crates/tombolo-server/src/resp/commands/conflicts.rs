@@ -15,9 +15,9 @@ use crate::time::millis;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
-    now(list, Spec::server("tombolo|conflicts", -2, 0, Group::Server,
+    later(boxed!(list), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
         "[TABLE table] [LIMIT count]", "Writes that merges discarded, and undecided conflicts.")
-        .listed_in(&[Category::Read]).scope(|_| Scope::All).needs_on_all(|_| Some(Access::READ))),
+        .listed_in(&[Category::Read]).scope(listed_table)),
     now(siblings, Spec::server("tombolo|siblings", 3, READ, Group::Server, "key",
         "All values of a key.").keys(Keys(2, 2, 1))).takes_mib(1),
     later(boxed!(resolve), Spec::server("tombolo|resolve", -5, 0, Group::Server,
@@ -30,13 +30,25 @@ pub(super) const ROWS: &[Row] = &[
         .needs_on_all(|_| Some(Access::BOTH))),
 ];
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
+/// Returns the tables that TOMBOLO CONFLICTS reads, for the ACL check. As in [`Wanted::parse`], the
+/// last TABLE option counts.
+fn listed_table(args: Args<'_>) -> Scope {
+    // The check of an HTTP request passes the table without the keyword.
+    if args.len() == 3 {
+        return Scope::Named(2);
+    }
+    let is_keyword = |at: &usize| args.at(*at).eq_ignore_ascii_case(b"table");
+    let keyword = (2..args.len()).step_by(2).rfind(is_keyword);
+    keyword.map_or(Scope::All, |at| Scope::Named(at + 1))
+}
+
+async fn list(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let wanted = Wanted::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login.is_unrestricted;
     let name = wanted.table.as_deref();
     let tables = operate::tables_in_conflict(&session.shared.node, name, is_unrestricted)?;
-    let listing = operate::conflicts(&tables, wanted.limit);
+    let listing = operate::conflicts(&tables, wanted.limit, session.record_rights()).await;
     reply.map(4);
     reply.field("conflicts").each(&listing.conflicts, conflict);
     reply.field("undecided").each(&listing.undecided, undecided);

@@ -29,7 +29,7 @@ pub(crate) async fn flush(session: &mut Session, table: &RawTable) -> Done {
         cursor = table.look(|at| {
             keys.clear();
             at.show_sets();
-            at.scan(cursor, PORTION.0, |key| keys.push(key.to_vec()))
+            at.scan_stored(cursor, PORTION.0, |key| keys.push(key.to_vec()))
         });
         while !keys.is_empty() {
             let mut words = vec![b"del".to_vec()];

@@ -11,19 +11,16 @@ use tombolo::{Published, SubscribeError, Subscriber};
 use tombolo_redis::acl::User;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, Group, LISTENING, Spec};
+use tombolo_redis::{OWN_TOPICS, SHARD_TOPICS};
 
 use crate::resp::events;
-use crate::resp::kill::OWN_TOPICS;
 use crate::resp::shared::Shared;
 use crate::rights::Rights;
-
-/// Prefix of the topics of shard channels. As in Redis, no pattern matches these topics.
-const SHARD: &[u8] = b"\0shard:";
 
 /// Bytes of [`Unconfirmed::ahead`] from which no further command runs before they are sent.
 const AHEAD_LIMIT: usize = 256 << 10;
 
-/// Refuses a channel that belongs to the server.
+/// Refuses a subscription to a topic that nodes use among themselves.
 pub(crate) fn check_channel(name: &[u8]) -> Done {
     match name.starts_with(OWN_TOPICS) {
         true => Err(Failure::other("ERR the channel belongs to the server; choose another name")),
@@ -43,7 +40,7 @@ impl Listens {
     /// Returns the cluster-wide topic for a channel of this kind.
     pub(crate) fn topic(self, name: &[u8]) -> Vec<u8> {
         match self {
-            Listens::Shard => [SHARD, name].concat(),
+            Listens::Shard => [SHARD_TOPICS, name].concat(),
             Listens::Channel | Listens::Pattern => name.to_vec(),
         }
     }
@@ -51,12 +48,12 @@ impl Listens {
     /// True if the subscription counts as a shard channel. A plain SUBSCRIBE can also name a shard
     /// topic.
     fn counts_as_shard(self, topic: &[u8]) -> bool {
-        self != Listens::Pattern && topic.starts_with(SHARD)
+        self != Listens::Pattern && topic.starts_with(SHARD_TOPICS)
     }
 
     /// Returns the channel name for a topic, or `None` if the topic belongs to another kind.
     pub(crate) fn channel(self, topic: &[u8]) -> Option<&[u8]> {
-        match (self, topic.strip_prefix(SHARD)) {
+        match (self, topic.strip_prefix(SHARD_TOPICS)) {
             (Listens::Shard, channel) => channel,
             (_, None) if topic.starts_with(OWN_TOPICS) => None,
             (_, None) => Some(topic),
