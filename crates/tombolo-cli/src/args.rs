@@ -12,6 +12,7 @@ use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::import::ImportArgs;
 use crate::laws::LawsArgs;
+use crate::leases::{LeasesArgs, RevokeArgs};
 use crate::upgrade::UpgradeArgs;
 
 /// The release, and the versions of the protocol that it speaks.
@@ -89,6 +90,10 @@ pub enum Command {
     Resolve(AtNode<ResolveArgs>),
     /// Reverts the outcome of a merge.
     Undo(AtNode<UndoArgs>),
+    /// Lists the leases of a table, with their users and their numbers of records.
+    Leases(AtNode<LeasesArgs>),
+    /// Ends leases of any user, with their records. Exit status 1 if one was not there.
+    Revoke(AtNode<RevokeArgs>),
     /// Tries a conflict function in Lua for order, grouping and repeats, without a node. Exit
     /// status: 0 it keeps these laws, 1 it does not.
     TryFunction(LawsArgs),
@@ -451,6 +456,10 @@ pub struct CreateArgs {
     /// bytes, or typed for a table that Rust programs open with their types [default: bytes].
     #[arg(long, value_parser = word::<tombolo::Encoding>)]
     pub encoding: Option<String>,
+    /// Database number from 1 to 15, by which Redis clients select the table. A number is free
+    /// until a client has written to it.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=15))]
+    pub index: Option<u8>,
     /// Removed in 0.4.0. It is parsed only to tell users so.
     #[arg(long, hide = true, value_parser = refuse_fragments)]
     pub fragments: Option<String>,
@@ -491,6 +500,10 @@ pub struct RestoreArgs {
     /// tables that it lacks.
     #[arg(long)]
     pub exact: bool,
+    /// Also restores the records of tables with owner_down=hide, which belonged to leases or nodes.
+    /// They then stay until the restoring node restarts. By default such records are left alone.
+    #[arg(long)]
+    pub adopt: bool,
     /// Restores only this table.
     #[arg(long, value_name = "TABLE")]
     pub table: Option<String>,

@@ -20,6 +20,7 @@ pub mod import;
 mod interrupt;
 pub mod join;
 pub mod laws;
+pub mod leases;
 pub mod manual;
 pub mod members;
 pub mod misuse;
@@ -80,6 +81,8 @@ fn run(cli: Cli) -> Exit {
         Command::Conflicts(asked) => asked.run(conflicts::list),
         Command::Resolve(asked) => asked.run(conflicts::resolve),
         Command::Undo(asked) => asked.run(conflicts::undo),
+        Command::Leases(asked) => asked.run(leases::list),
+        Command::Revoke(asked) => asked.run(leases::revoke),
         Command::TryFunction(args) => laws::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Preview(asked) => asked.run(join::preview),

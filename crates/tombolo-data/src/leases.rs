@@ -1,19 +1,31 @@
-//! Leases of clients: taking, renewing and ending them, and writing with one (rule 20).
+//! Client leases: granting, renewing and revoking them, and writing with one.
+//!
+//! A lease is two records, its grant and its term, so each of these operations is an ordinary write
+//! of a transaction. The table of the core derives from those records which leases are live, and
+//! hides the records of all others. A timeout is no write. [`Writer::upkeep`] only drives the steps
+//! in which this node frees its own copy of a lease that has timed out.
 
 use crate::commit::Writer;
 use crate::error::TransactionError;
-use crate::meter::{LOOKUP, WRITE};
-use crate::rules::Order;
+use crate::meter::{LOOKUP, VISIT, WRITE};
+use crate::rules::Pressure;
 use crate::transaction::Transaction;
+use crate::upkeep::round_of;
 use crate::writes::Kind;
-use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo_core::{ClientLease, EntryRef, Incarnation, Lapse, LeaseId, Store};
+use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, Store, VisibleOwners};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
-/// Number of live leases that one user may have in a table.
-const MOST: usize = 10_000;
+/// Number of live leases that one user may have in a table. A user needs no permission for any key
+/// to take a lease, so this bounds the memory that such a user can fill.
+const MAX_LEASES_PER_USER: usize = 100_000;
+
+/// Units of work for what the commit of a grant does besides its writes: it publishes the lease.
+const GRANT: u64 = WRITE;
+
+/// The same for a revocation, whose commit also publishes the events of the first 16 keys.
+const REVOCATION: u64 = GRANT + 16 * WRITE;
 
 impl Transaction<'_> {
     /// Takes a lease for `user`, which lasts for `span` after now and after each renewal.
@@ -23,26 +35,37 @@ impl Transaction<'_> {
     /// [`TransactionError::NoLeases`], [`TransactionError::TooManyLeases`], and those of a write.
     pub fn grant_lease(&mut self, user: u64, span: Duration) -> Done<LeaseId> {
         let owners = self.records.owners().ok_or(TransactionError::NoLeases)?;
-        if owners.len() + self.written() >= MOST {
-            let written = self.writes.iter().flat_map(|writes| writes.iter());
-            let owners = owners.iter().filter_map(|owner| LeaseId::of_owner(*owner));
-            let ids: BTreeSet<_> = owners
-                .chain(written.filter_map(|it| LeaseId::of_keeper(it.1.copy_of()??)))
-                .collect();
-            let own = ids.into_iter().filter_map(|id| self.lease(id)).filter(|it| it.user == user);
-            if own.count() >= MOST {
-                return Err(TransactionError::TooManyLeases);
-            }
+        self.charge(2 * LOOKUP, 0)?;
+        if self.has_too_many_leases(user, &owners)? {
+            return Err(TransactionError::TooManyLeases);
         }
+        self.charge(GRANT, 0)?;
         let mut id = LeaseId::new(self.random());
         while self.lease(id).is_some() {
             id = LeaseId::new(self.random());
         }
         let span = span.as_millis() as u64;
-        let lease = ClientLease { span, user, until: self.start.now.plus(span), witness: None };
+        let lease = ClientLease { span, user, until: self.start.now.plus(span) };
         let [grant, term] = id.records();
         self.keep_lease(id, &grant, Some(lease.grant().as_flattened()))?;
         self.keep_lease(id, &term, Some(&lease.term())).map(|()| id)
+    }
+
+    /// Returns true if `user` may take no further lease. The grants and revocations of this
+    /// transaction count, but not those that are in flight on other nodes.
+    fn has_too_many_leases(&self, user: u64, owners: &VisibleOwners) -> Done<bool> {
+        let mut live = owners.live_leases_of(user);
+        if live + self.written() < MAX_LEASES_PER_USER {
+            return Ok(false);
+        }
+        self.charge(VISIT * self.written() as u64, 0)?;
+        for (record, write) in self.writes.iter().flat_map(|writes| writes.iter()) {
+            let Some(id) = LeaseId::of_grant(record) else { continue };
+            // The value of a grant ends with its user.
+            live += usize::from(write.value.ends_with(&user.to_be_bytes()));
+            live -= usize::from(owners.user_of(id) == Some(user));
+        }
+        Ok(live >= MAX_LEASES_PER_USER)
     }
 
     /// Begins a new term of a lease, and returns its length. Costs one write.
@@ -73,11 +96,22 @@ impl Transaction<'_> {
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn revoke_lease(&mut self, user: u64, id: LeaseId) -> Done<bool> {
+        self.charge(2 * LOOKUP, 0)?;
         let is_own = self.lease(id).is_some_and(|lease| lease.user == user);
         if is_own {
             self.end_lease(id)?;
         }
         Ok(is_own)
+    }
+
+    /// Does [`Transaction::revoke_lease`] for an operator, who may end the lease of any user.
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::ReadOnly`].
+    pub fn revoke_any_lease(&mut self, id: LeaseId) -> Done<bool> {
+        self.charge(2 * LOOKUP, 0)?;
+        self.lease(id).map_or(Ok(false), |_| self.end_lease(id).map(|()| true))
     }
 
     /// Calls `write`, whose new strings and objects belong to a lease.
@@ -112,7 +146,7 @@ impl Transaction<'_> {
     }
 
     /// No commit validates this read: a record that comes after the end of its lease ends too.
-    fn lease(&self, id: LeaseId) -> Option<ClientLease> {
+    pub(crate) fn lease(&self, id: LeaseId) -> Option<ClientLease> {
         ClientLease::read(id, &|record, see: &mut dyn FnMut(EntryRef<'_>)| match self
             .writes
             .as_ref()
@@ -123,7 +157,8 @@ impl Transaction<'_> {
         })
     }
 
-    fn end_lease(&mut self, id: LeaseId) -> Done {
+    pub(crate) fn end_lease(&mut self, id: LeaseId) -> Done {
+        self.charge(REVOCATION, 0)?;
         id.records().iter().try_for_each(|record| self.keep_lease(id, record, None))
     }
 
@@ -143,19 +178,16 @@ impl Transaction<'_> {
 }
 
 impl<S: Store> Writer<'_, '_, S> {
-    /// Does one step of ending the leases whose term is over. Returns true if it has written.
-    pub(crate) fn end_leases(&mut self) -> bool {
-        if self.may_write(Order::Table).is_err() {
-            return false;
+    /// Does one step of freeing the leases that have ended. Returns true if there may be more.
+    ///
+    /// Every node does this by itself, whether or not it leads.
+    pub(crate) fn clean_leases(&mut self) -> bool {
+        let round = round_of(self.table.limits());
+        self.keyspace.cleaner.lease_contacts.report_to(self.table, self.now, round);
+        if let Some(id) = self.table.take_lease_with_lost_record() {
+            self.delete_grant(id);
+            return true;
         }
-        let mut transaction = self.begin();
-        let written =
-            self.table.lapses(self.now).into_iter().try_for_each(|(id, lapse)| match lapse {
-                Lapse::Witness(lease) => {
-                    transaction.keep_lease(id, &id.records()[1], Some(&lease.term()))
-                }
-                Lapse::End => transaction.end_lease(id),
-            });
-        written.is_ok() && matches!(self.commit(transaction.finish(), Order::Table), Ok(Some(_)))
+        self.table.free_leases(self.now, self.pressure > Pressure::None)
     }
 }

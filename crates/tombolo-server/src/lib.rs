@@ -23,6 +23,7 @@ mod collections;
 mod conflicts;
 mod databases;
 mod declare;
+mod leases;
 mod lock;
 mod operate;
 
@@ -34,5 +35,5 @@ mod socket;
 mod strict;
 mod time;
 
-pub use declare::FRAGMENTS_REMOVED;
+pub use declare::{FRAGMENTS_REMOVED, TableSpec};
 pub use password::Password;

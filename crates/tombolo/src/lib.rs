@@ -90,7 +90,8 @@ pub mod testing {
 /// A table stores times in whole milliseconds, and rounds an expiry down to them.
 #[cfg(feature = "raw")]
 pub mod raw {
-    pub use crate::backup::capture::TableCapture;
+    pub use crate::backup::capture::{TableCapture, TableExport};
+    pub use crate::backup::function_texts::FUNCTION_TEXTS;
     pub use crate::backup::tally::Tally;
     pub use crate::builder::data_dir::check_data_dir;
     pub use crate::clock::cluster_time;
@@ -104,12 +105,15 @@ pub mod raw {
     pub use crate::table::convergence::Digest;
     pub use crate::table::info::TableInfo;
     pub use crate::table::key_watch::KeyWatch;
+    pub use crate::table::lease_admin::GrantedLease;
     pub use crate::table::write::{Call, ForwardReason, LocalOutcome};
     pub use crate::table::{RawTable, Value};
     pub use crate::topics::LocalTopics;
     pub use crate::watch::{Filter, Watch};
+    pub use tombolo_core::LeaseId;
     pub use tombolo_data::{
         AtomicOp, AtomicResult, CollectionType, Edit, End, Expect, Expiry, Member, Members, Order,
-        Transaction, TransactionError,
+        StringsOnly, Transaction, TransactionError,
     };
+    pub use tombolo_store::{ExportLosses, ExportedValue};
 }

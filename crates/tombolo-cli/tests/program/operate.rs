@@ -340,3 +340,33 @@ fn an_unreachable_node_is_reported_with_advice() {
         assert!(error.contains("no node answers at") && error.contains("--http"), "{error}");
     }
 }
+
+#[test]
+fn leases_are_listed_and_revoked_from_the_command_line() {
+    let nodes = trio(&[]);
+    create(&nodes, &["rooms", "--kind", "bag", "--owner-down", "hide"]);
+    assert_eq!(done(&nodes[0], &["leases", "rooms"]), "table rooms has no leases\n");
+    // More leases than one page has.
+    let mut client = Client::connect(&nodes[0].resp(), crate::common::PATIENCE).unwrap();
+    client.call(&["SELECT", "rooms"]).unwrap();
+    let grants = (0..1_101).map(|_| client.call(&["TOMBOLO", "LEASE", "GRANT", "600000"]).unwrap());
+    let granted = grants.reduce(|_, later| later).unwrap();
+    let Reply::Bulk(Some(id)) = granted else { panic!("{granted:?}") };
+    ask(&nodes[0], "rooms", &["TOMBOLO", "WITH", &id, "SADD", "lobby", "ada", "bob"]);
+
+    let listing = done(&nodes[1], &["leases", "rooms", "--of", "default"]);
+    let row = listing.lines().find(|line| line.starts_with(&id)).expect("the lease is listed");
+    assert!(row.contains(" default ") && row.ends_with(" 2"), "{row}");
+    let json: Value =
+        serde_json::from_str(&done(&nodes[1], &["leases", "rooms", "--json"])).unwrap();
+    assert_eq!(json.as_array().unwrap().len(), 1_101);
+
+    assert_eq!(done(&nodes[1], &["revoke", "rooms", &id]), "table rooms: revoked 1 of 1 leases\n");
+    wait_until("the room is empty", || {
+        nodes.iter().all(|node| ask(node, "rooms", &["SCARD", "lobby"]) == Reply::Integer(0))
+    });
+    let (code, _, error) = run(&nodes[1], &["revoke", "rooms", &id]);
+    assert!(code == 1 && error.contains("has no lease"), "{error}");
+    assert!(refused(&nodes[1], &["revoke", "rooms", "x"]).contains("not a lease id"));
+    assert!(refused(&nodes[1], &["leases", "default"]).contains("owner_down=hide"));
+}

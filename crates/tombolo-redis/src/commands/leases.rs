@@ -6,17 +6,18 @@ use std::time::Duration;
 use tombolo_core::LeaseId;
 use tombolo_data::{Transaction, TransactionError};
 
-use super::{set, string};
+use super::{generic, set, string};
 use crate::{
     protocol::{Args, Failure, Reply, parse_i64, quoted},
-    spec::{Category, Done, FAST, NONE, Route, Run, Spec, WITH_WORDS, WRITE, row},
+    spec::{Category, ClientUser, Done, FAST, NONE, Route, Run, Spec, WITH_WORDS, WRITE, row},
 };
 
 /// The shortest and the longest term of a lease, in milliseconds.
 const TERMS: [i64; 2] = [100, 365 * 86_400_000];
 
-/// The commands that can write with a lease.
-const INNER: &str = "set setex psetex setnx getset mset msetnx append incr incrby decr decrby sadd";
+/// The commands that can write with a lease, or remove what a lease has written.
+const INNER: &str = "set setex psetex setnx getset mset msetnx append incr incrby decr decrby sadd \
+    srem del unlink";
 
 /// The rows of these commands. The server lists them behind its command TOMBOLO.
 #[rustfmt::skip]
@@ -25,11 +26,13 @@ pub const LEASE_ROWS: [Spec; 2] = [
         "Takes, renews or ends a lease in the selected table.", Run::OfUser(lease))
         .listed_in(&[Category::Write]),
     row("tombolo|with", -5, WRITE, NONE, "id command key [arg ...]",
-        "Writes strings or members that end with a lease.", Run::OfUser(with))
-        .keys_found_by(keys).in_pairs().routed_by(route).wraps().listed_in(&[Category::Write]),
+        "Writes strings or members that end with a lease, or removes them.", Run::OfUser(with))
+        .keys_found_by(keys).keys_spaced_by(key_step).routed_by(route).wraps()
+        .listed_in(&[Category::Write]),
 ];
 
-fn lease(at: &mut Transaction<'_>, user: u64, args: Args<'_>, reply: &mut Reply) -> Done {
+fn lease(at: &mut Transaction<'_>, client: ClientUser, args: Args<'_>, reply: &mut Reply) -> Done {
+    let user = client.number;
     let id = || parse_id(args.at(3));
     let millis = |span: Duration| span.as_millis() as u64;
     match args.at(2).to_ascii_lowercase().as_slice() {
@@ -40,6 +43,7 @@ fn lease(at: &mut Transaction<'_>, user: u64, args: Args<'_>, reply: &mut Reply)
             Err(TransactionError::NoLease) => reply.integer(-2),
             left => reply.unsigned(millis(left?)),
         },
+        b"revoke" if client.is_unrestricted => reply.integer(at.revoke_any_lease(id()?)?.into()),
         b"revoke" => reply.integer(at.revoke_lease(user, id()?)?.into()),
         _ => return Err(Failure::option(args.at(2), "GRANT, RENEW, REVOKE or TTL")),
     }
@@ -64,7 +68,8 @@ fn parse_id(word: &[u8]) -> Result<LeaseId, Failure> {
 fn inner(args: Args<'_>) -> Result<(&'static Spec, Args<'_>), Failure> {
     let args = args.inner(WITH_WORDS);
     let name = INNER.split(' ').find(|name| args.at(0).eq_ignore_ascii_case(name.as_bytes()));
-    let spec = string::ROWS.iter().chain(set::ROWS).find(|spec| Some(spec.name) == name);
+    let mut rows = string::ROWS.iter().chain(set::ROWS).chain(generic::ROWS);
+    let spec = rows.find(|spec| Some(spec.name) == name);
     let refusal =
         || format!("ERR only these commands write with a lease: {}", INNER.to_uppercase());
     let spec = spec.ok_or_else(|| Failure::Other(refusal()))?;
@@ -76,13 +81,19 @@ fn keys(args: Args<'_>) -> Range<usize> {
     last.map_or(0..0, |last| WITH_WORDS + 1..WITH_WORDS + last + 1)
 }
 
+/// Returns the distance between two keys of the inner command: 2 for MSET, and 1 for DEL.
+fn key_step(args: Args<'_>) -> usize {
+    let second = inner(args).ok().and_then(|(spec, args)| spec.key_positions(args).nth(1));
+    second.map_or(1, |position| position - 1)
+}
+
 fn route(args: Args<'_>) -> Route {
     inner(args).map_or(Route::Write, |(spec, args)| spec.route(args))
 }
 
-fn with(at: &mut Transaction<'_>, user: u64, args: Args<'_>, reply: &mut Reply) -> Done {
+fn with(at: &mut Transaction<'_>, client: ClientUser, args: Args<'_>, reply: &mut Reply) -> Done {
     let id = parse_id(args.at(2))?;
     let (spec, args) = inner(args)?;
     let Run::Data(run) = spec.run else { unreachable!("{} neither waits nor runs Lua", spec.name) };
-    at.with_lease(user, id, |at| run(at, args, reply))
+    at.with_lease(client.number, id, |at| run(at, args, reply))
 }

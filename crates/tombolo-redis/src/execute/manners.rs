@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use tombolo_data::Transaction;
 
+use crate::spec::ClientUser;
+
 /// The part of a [`Header`](crate::Header) that concerns subscribers and waiting clients. With the
 /// default, the commands announce nothing and wait for nobody.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +19,8 @@ pub struct Manners {
     pub table: u64,
     /// A number for the client's user, the same on every node.
     pub user: u64,
+    /// True if that user has all permissions, and so may revoke the leases of other users.
+    pub is_unrestricted: bool,
     /// The ticket with which the first command waits, if it is a blocking one.
     pub ticket: Option<Ticket>,
 }
@@ -25,6 +29,10 @@ impl Manners {
     /// Returns the bit of the class of events with this letter. `$` and `d` share theirs.
     pub fn bit_of(class: u8) -> u64 {
         1 << (class % 64)
+    }
+
+    pub(super) fn client_user(&self) -> ClientUser {
+        ClientUser { number: self.user, is_unrestricted: self.is_unrestricted }
     }
 
     pub(super) fn wants(&self, class: u8) -> bool {

@@ -17,5 +17,5 @@ pub use row::{
 };
 pub(crate) use row::{LEADER, row};
 pub(crate) use row::{WITH_WORDS, WRAPS};
-pub use run::{ClaimWait, Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};
+pub use run::{ClaimWait, ClientUser, Done, Executed, Pop, Route, Run, ScriptKind, Transfer, Wait};
 pub(crate) use run::{Divided, Nothing, PORTION, Waits};

@@ -9,13 +9,22 @@ use crate::protocol::{Args, Command, Failure, Reply};
 /// Result of a command that has written its reply, or is refused.
 pub type Done = Result<(), Failure>;
 
+/// The user that has sent a command, as the commands on leases need it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientUser {
+    /// A number for the user, the same on every node.
+    pub number: u64,
+    /// True if the user has all permissions.
+    pub is_unrestricted: bool,
+}
+
 /// The way in which a command is executed.
 #[derive(Clone, Copy)]
 pub enum Run {
     /// A function on the data of one table.
     Data(fn(&mut Transaction<'_>, Args<'_>, &mut Reply) -> Done),
-    /// The same, with a number for the client's user.
-    OfUser(fn(&mut Transaction<'_>, u64, Args<'_>, &mut Reply) -> Done),
+    /// The same, with the client's user.
+    OfUser(fn(&mut Transaction<'_>, ClientUser, Args<'_>, &mut Reply) -> Done),
     /// A function that takes an element or reads an entry, for which a client may wait.
     Pop(Pop),
     /// A script in Lua. The first argument is its text or its name.

@@ -21,6 +21,7 @@ mod given;
 mod health;
 mod history;
 mod idle;
+mod leases;
 mod live;
 mod members;
 mod metrics;

@@ -12,8 +12,8 @@ use super::response::ApiError;
 use super::rights::Needs::{self, Everything, Login, Nothing};
 use super::state::ApiState;
 use super::{
-    access, backup, collection, conflicts, convergence, drills, health, live, members, page,
-    records, slow_log, tables, watch, writes,
+    access, backup, collection, conflicts, convergence, drills, health, leases, live, members,
+    page, records, slow_log, tables, watch, writes,
 };
 use crate::resp::commands::TABLE;
 
@@ -48,6 +48,8 @@ fn routes() -> Vec<Route> {
         get("/api/v1/conflicts", like("tombolo|conflicts"), conflicts::list),
         post("/api/v1/conflicts/resolve", like("tombolo|resolve"), conflicts::resolve),
         post("/api/v1/conflicts/undo", like("tombolo|undo"), conflicts::undo),
+        get("/api/v1/leases", like("tombolo|leases"), leases::list),
+        post("/api/v1/leases/revoke", like("tombolo|revoke"), leases::revoke),
         get("/api/v1/converged", like("tombolo|converged"), convergence::converged),
         get("/api/v1/digest", like("tombolo|fingerprint"), convergence::digest),
         get("/api/v1/backup", Everything, backup::backup),

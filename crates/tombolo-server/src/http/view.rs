@@ -14,12 +14,13 @@ pub use convergence::{DigestPartView, DigestView, SumView};
 pub use live::{ClientsSample, LiveTable, LiveView, Sample, UserView};
 pub use record::{RecordView, RecordsView};
 pub(super) use request::{
-    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, MembersQuery, NameQuery,
-    Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery, ResolveQuery, RestoreQuery,
-    SetQuery, TableQuery, UndoQuery, WatchQuery,
+    ConflictsQuery, CutQuery, DeclareQuery, DeleteQuery, DigestQuery, LeaseIds, LeasesQuery,
+    MembersQuery, NameQuery, Parameters, RecordQuery, RecordsQuery, RecoverQuery, RehearseQuery,
+    ResolveQuery, RestoreQuery, RevokeQuery, SetQuery, TableQuery, UndoQuery, WatchQuery,
 };
 
 pub use crate::conflicts::ConflictsView;
+pub use crate::leases::{LeaseView, LeasesView};
 use serde::{Deserialize, Serialize};
 use tombolo::backup::RestoredTable;
 

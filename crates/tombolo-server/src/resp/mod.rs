@@ -11,7 +11,9 @@ mod activity;
 mod clients;
 pub(crate) mod commands;
 mod connection;
+pub(crate) mod create;
 mod data;
+mod declared_tables;
 mod dispatch;
 mod events;
 mod eviction;
@@ -27,6 +29,7 @@ mod notify;
 mod numbering;
 mod overruled;
 mod own_tables;
+mod pending_tables;
 pub(crate) mod policies;
 mod sentinel;
 mod session;
@@ -107,12 +110,12 @@ impl AclFile {
 /// Serves the tables of `node` on `listener` until `shutdown`. The clients of `sentinel` share the
 /// users, the certificate and the limits of `settings`.
 ///
-/// Creates the table `default`, which clients see as database 0, if the node does not have it. From
-/// this call on, the node is not ready until that table is open.
+/// Creates the table `default`, which clients see as database 0, and the tables of `settings`, if
+/// the node does not have them. From this call on, the node is not ready until they are open.
 ///
 /// # Errors
 ///
-/// If that table cannot be created.
+/// If the table `default` cannot be created.
 pub fn run(
     listener: impl Into<Listener>,
     sentinel: Option<SentinelPort>,
@@ -122,6 +125,7 @@ pub fn run(
 ) -> impl Future<Output = Result<(), CreateError>> {
     // Outside of the future, because a health check may be answered before its first poll.
     node.admin().require_table(DEFAULT_TABLE);
+    settings.tables.iter().for_each(|spec| node.admin().require_table(spec.name()));
     listen(listener.into(), sentinel, node, settings, shutdown)
 }
 
@@ -167,6 +171,7 @@ async fn listen(
     let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&shared)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&shared))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&shared))));
+    let _creating = create_declared_tables(&shared, &shutdown).await;
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     let mut failures = Failures::new("Redis");
     let mut backlog = Backlog::default();
@@ -176,13 +181,7 @@ async fn listen(
     loop {
         tokio::select! {
             _ = seconds.tick() => {
-                shared.counters.end_second(&mut totals);
-                shared.uses.end_second();
-                shared.notifier.refresh();
-                shared.notifier.trim_caches();
-                shared.waiters.expire(tombolo::raw::cluster_time());
-                shared.peak_memory();
-                shared.notifier.invalidate_unserved();
+                end_second(&shared, &mut totals);
                 // Users can be changed on any node, and idle connections do not notice that.
                 let latest = shared.users.refresh();
                 if latest != generation {
@@ -210,6 +209,33 @@ async fn listen(
     drop((listeners, watching));
     drain(connections, &closing).await;
     Ok(())
+}
+
+/// Does the work that is due once a second. `totals` has the counters of a second ago.
+fn end_second(shared: &Shared, totals: &mut [u64; 3]) {
+    shared.counters.end_second(totals);
+    shared.uses.end_second();
+    shared.notifier.refresh();
+    shared.notifier.trim_caches();
+    shared.waiters.expire(tombolo::raw::cluster_time());
+    shared.peak_memory();
+    shared.notifier.invalidate_unserved();
+}
+
+/// Starts to create the tables of the settings, and waits a moment for them. A longer wait would
+/// lock out the operator and the clients of other tables. The work ends if the result is dropped.
+async fn create_declared_tables(shared: &Arc<Shared>, shutdown: &CancellationToken) -> TaskSet<()> {
+    let mut tasks = TaskSet::default();
+    for spec in shared.settings.tables.clone() {
+        let shared = Arc::clone(shared);
+        tasks.spawn(async move {
+            let Shared { node, settings, pending_tables, .. } = &*shared;
+            declared_tables::create_declared(node, settings, pending_tables, &spec).await;
+        });
+    }
+    let created = timeout(OPENS_WITHIN, shared.pending_tables.wait_for_all());
+    let _ = shutdown.run_until_cancelled(created).await;
+    tasks
 }
 
 /// Tells the connections to end by `closing`, and aborts those that outlast the grace period.
@@ -256,14 +282,30 @@ impl Listeners {
 /// work again, and the clients of a table would get an empty database under its number.
 async fn follow_cluster(shared: Arc<Shared>) {
     tokio::join!(
-        keep_saved(&shared.node, NUMBERS, || shared.close_renumbered()),
+        keep_saved(&shared.node, NUMBERS, || {
+            shared.close_renumbered();
+            shared.notifier.refresh();
+        }),
         keep_saved(&shared.node, USERS, || {}),
         keep_saved(&shared.node, policies::TEXTS, || {}),
         keep_saved(&shared.node, SETTINGS, || shared.notifier.refresh()),
         overruled::warn(&shared),
+        keep_revoking_leases(&shared),
         sources::prepare_for_sites(&shared.node),
         shared.follow_strict_tables(),
     );
+}
+
+/// Revokes the leases of deleted users, once a second. Never returns.
+///
+/// `ACL DELUSER` revokes only the leases that its node has. Others arrive later, for example from
+/// the other side of a partition. Every node does this, because a repeated revocation is harmless.
+async fn keep_revoking_leases(shared: &Shared) {
+    shared.joined().await;
+    loop {
+        shared.users.revoke_leases_of_deleted(tombolo::Ack::Local).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
 }
 
 /// Keeps this node a candidate for the master while it can be one. Never returns; the candidacy

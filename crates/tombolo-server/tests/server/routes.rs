@@ -23,6 +23,8 @@ fn requests(server: &Server, table: &str) -> Vec<String> {
             "records/set" | "conflicts/resolve" => "table=T&key=k&value=v",
             "records" | "watch" | "conflicts" | "converged" | "digest" => "table=T",
             "backup" | "restore" => "table=T",
+            "leases" => "table=T",
+            "leases/revoke" => "table=T&ids=0123456789",
             "conflicts/undo" => "table=T&id=1",
             path if path.starts_with("tables/") => "name=T",
             path => panic!("add the parameters of {path}"),

@@ -38,6 +38,8 @@ pub(crate) mod hub;
 pub(crate) mod info;
 pub(crate) mod key_watch;
 pub(crate) mod lease;
+#[cfg(feature = "raw")]
+pub(crate) mod lease_admin;
 pub(crate) mod lists;
 #[cfg(feature = "strict")]
 mod logged;
@@ -78,6 +80,7 @@ use parts::access::Access;
 use parts::acks::Acks;
 use parts::declared::{Declared, rules};
 use parts::identity::Identity;
+pub(crate) use parts::judging::FunctionState;
 use parts::judging::Judging;
 use parts::lines::Lines;
 use parts::lock::BellLock;

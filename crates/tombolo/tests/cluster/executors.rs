@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 use tombolo::raw::Choice;
-use tombolo::raw::{AtomicOp, Call, Edit, Filter};
+use tombolo::raw::{AtomicOp, Call, Edit, Filter, LeaseId};
 use tombolo::testing::Cluster;
 use tombolo::{
     Ack, Bag, Consistency, Database, Declaration, Definition, Kind, Node, OwnerDown, Policy,
@@ -70,6 +70,7 @@ fn call_tables(node: &Node, consistency: Consistency) {
         table.latest()
     );
     each!(table.resolve(&1, |_| None), table.update(&1, |_| Some(3)));
+    each!(table.replace_if(&1, &4, |_| true));
     each!(table.take(&1), watch.next());
     each!(table.batch().insert(&4, &4).unwrap().write(), table.remote_dump("a"));
     each!(
@@ -138,6 +139,7 @@ fn call_node(node: &Node) {
     let hiding = Definition::new("leased").policy(Policy::Newest).owner_down(OwnerDown::Hide);
     if let Ok(table) = block_on(node.open::<Table<u32, u32>>(hiding)) {
         each!(table.lease(PATIENCE), async { table.lease(PATIENCE).await?.revoke().await });
+        each!(table.raw().revoke_leases(&[LeaseId::new(1)], Ack::All, SHORT));
     }
     each!(node.open::<Bag<u32, u32>>("bag"));
     each!(node.open::<Bag<u32, u32>>(Definition::declared(

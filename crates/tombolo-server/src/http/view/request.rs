@@ -19,6 +19,8 @@ pub(in crate::http) struct RestoreQuery {
     pub(in crate::http) dry_run: bool,
     #[serde(default)]
     pub(in crate::http) exact: bool,
+    #[serde(default)]
+    pub(in crate::http) adopt: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -33,6 +35,32 @@ pub(in crate::http) struct RecoverQuery {
 pub(in crate::http) struct ConflictsQuery {
     pub(in crate::http) table: Option<String>,
     pub(in crate::http) limit: Option<usize>,
+}
+
+/// Parameters of a request for one page of the leases of a table.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::http) struct LeasesQuery {
+    pub(in crate::http) table: String,
+    pub(in crate::http) user: Option<String>,
+    pub(in crate::http) after: Option<String>,
+    pub(in crate::http) limit: Option<usize>,
+}
+
+/// Parameters of a request that revokes leases.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::http) struct RevokeQuery {
+    pub(in crate::http) table: String,
+    pub(in crate::http) ids: LeaseIds,
+}
+
+/// The ids of leases. A query string cannot contain a list, so it separates them by commas.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "a list of lease ids, or lease ids that are separated by commas")]
+pub(in crate::http) enum LeaseIds {
+    List(Vec<String>),
+    CommaSeparated(String),
 }
 
 /// Parameters of a search through a table.
@@ -141,6 +169,8 @@ pub(in crate::http) struct DeclareQuery {
     pub(in crate::http) max_memory: Option<u64>,
     pub(in crate::http) evict: Option<String>,
     pub(in crate::http) encoding: Option<String>,
+    /// The database number of a table that is created.
+    pub(in crate::http) index: Option<u8>,
 }
 
 /// Parameters of requests that act on one table.
@@ -182,7 +212,7 @@ macro_rules! tables {
 
 tables! {
     RecordsQuery, RecordQuery, MembersQuery, WatchQuery, DigestQuery => |it| Some(&it.table);
-    SetQuery, DeleteQuery, ResolveQuery => |it| Some(&it.table);
+    SetQuery, DeleteQuery, ResolveQuery, LeasesQuery, RevokeQuery => |it| Some(&it.table);
     TableQuery, ConflictsQuery, UndoQuery => |it| it.table.as_deref();
     DeclareQuery, NameQuery => |it| Some(&it.name);
     RecoverQuery, RehearseQuery, CutQuery => |_| None;

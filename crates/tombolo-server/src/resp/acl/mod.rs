@@ -3,9 +3,11 @@
 
 mod file;
 pub(crate) mod log;
+mod numbers;
 mod users;
 
 pub use file::{AclFile, AclFileError};
 pub(crate) use file::{DEFAULT_USER, UserMap, line};
 pub use log::Log;
+pub(crate) use numbers::user_number;
 pub(crate) use users::Users;

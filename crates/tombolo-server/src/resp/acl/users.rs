@@ -19,13 +19,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use tombolo::raw::{RawTable, cluster_time};
-use tombolo::{Node, Receipt};
+use tombolo::{Ack, Node, Receipt};
 use tombolo_redis::CommandTable;
 use tombolo_redis::acl::{Hash, ID, User, hash};
 use tombolo_redis::protocol::Failure;
 
 use super::file::{AclFile, DEFAULT_USER, LISTED, UserMap};
+use super::numbers::{DeletedUsers, user_number};
 use crate::databases::{DEFAULT_TABLE, USERS};
+use crate::leases;
 use crate::lock::lock;
 use crate::resp::failure;
 use crate::resp::own_tables::own_table;
@@ -85,6 +87,22 @@ struct Known {
     /// an id.
     records: BTreeMap<String, (Vec<u8>, Arc<User>)>,
     users: Arc<UserMap>,
+    deleted: Arc<DeletedUsers>,
+}
+
+impl Known {
+    /// Returns the users whose deletion the records prove.
+    fn deleted_users(&self) -> DeletedUsers {
+        let mut deleted = DeletedUsers::default();
+        for (name, (text, user)) in self.records.iter().filter(|(key, _)| !key.contains(' ')) {
+            // A user that exists has replaced the one with the previous id, if there was any.
+            let is_deleted = text.ends_with(DELETED.as_bytes());
+            if let Some(id) = user.id.checked_sub(u64::from(!is_deleted)) {
+                deleted.insert(name, id);
+            }
+        }
+        deleted
+    }
 }
 
 impl Users {
@@ -164,6 +182,7 @@ impl Users {
             });
         }
         known.records = records;
+        known.deleted = Arc::new(known.deleted_users());
         known.users = Arc::new(self.with_default(self.stored(known)));
         self.generation.store(generation + 1, Ordering::Relaxed);
         generation + 1
@@ -202,6 +221,20 @@ impl Users {
     pub(crate) fn all(&self) -> Arc<UserMap> {
         self.refresh();
         Arc::clone(&lock(&self.known).users)
+    }
+
+    /// Returns the names of all users, by the numbers that their leases store.
+    pub(crate) fn names_by_number(&self) -> BTreeMap<u64, String> {
+        self.all().iter().map(|(name, user)| (user_number(name, user.id), name.clone())).collect()
+    }
+
+    /// Revokes the leases of all users that are known to be deleted. Each write waits for `ack`.
+    pub(crate) async fn revoke_leases_of_deleted(&self, ack: Ack) {
+        self.refresh();
+        let deleted = Arc::clone(&lock(&self.known).deleted);
+        if !deleted.is_empty() {
+            leases::revoke_of_users(&self.node, |user| deleted.contains(user), ack).await;
+        }
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<User>> {

@@ -14,6 +14,7 @@ use crate::resp::acl::log::Entry;
 use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
 use crate::resp::own_tables;
 use crate::resp::session::Session;
+use crate::resp::shared::Shared;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
@@ -21,7 +22,7 @@ pub(super) const ROWS: &[Row] = &[
     now(cat, Spec::server("acl|cat", -2, 0, Group::Server, "[category]",
         "The categories of commands, or the commands of one.")),
     later(boxed!(deluser), Spec::server("acl|deluser", -3, ADMIN, Group::Server,
-        "username [username ...]", "Deletes users, and closes their connections."))
+        "username [username ...]", "Deletes users, and ends their connections and leases."))
         .takes_mib(1),
     now(dryrun, Spec::server("acl|dryrun", -4, ADMIN, Group::Server,
         "username command [arg [arg ...]]", "Says if a user may execute a command."))
@@ -236,8 +237,17 @@ async fn deluser(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Do
         let mut remove = |name: &[u8]| known.remove(&*String::from_utf8_lossy(name)).is_some();
         Ok(args.from(2).filter(|name| remove(name)).count())
     };
-    reply.count(change_users(session, delete).await?);
+    let deleted = change_users(session, delete).await?;
+    revoke_leases_of_deleted(&session.shared).await;
+    reply.count(deleted);
     Ok(())
+}
+
+/// Ends the leases of deleted users before the reply, so that a read after `ACL DELUSER` finds none
+/// of their records. What is left after the timeout is revoked in the background.
+async fn revoke_leases_of_deleted(shared: &Shared) {
+    let revoking = shared.users.revoke_leases_of_deleted(shared.settings.ack);
+    let _ = tokio::time::timeout(PATIENCE, revoking).await;
 }
 
 /// Error of ACL LOAD and ACL SAVE without `--acl-file`. The first sentence is Redis's.
@@ -258,6 +268,7 @@ async fn load(session: &mut Session, _: Args<'_>, reply: &mut Reply) -> Done {
         Ok(())
     };
     change_users(session, replace).await?;
+    revoke_leases_of_deleted(&session.shared).await;
     reply.ok();
     Ok(())
 }

@@ -13,6 +13,7 @@ mod functions;
 mod greeting;
 mod info;
 mod introspection;
+mod leases;
 mod matching;
 pub(super) mod multi;
 mod ordered;
@@ -57,6 +58,7 @@ static ROWS: LazyLock<Vec<&Row>> = LazyLock::new(|| {
         tables::ROWS,
         pause::ROWS,
         conflicts::ROWS,
+        leases::ROWS,
         receipts::ROWS,
         ordered::ROWS,
         sentinel::ROWS,

@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tombolo_redis::Manners;
 use tombolo_redis::acl::User;
 
 use crate::resp::acl::DEFAULT_USER;
@@ -12,7 +11,7 @@ use crate::resp::shared::Shared;
 /// The user that a connection acts as.
 pub(crate) struct Login {
     pub(crate) name: String,
-    /// The number of the name in [`Manners`].
+    /// The [number](crate::resp::acl::user_number) under which the user has leases.
     pub(crate) number: u64,
     pub(crate) user: Arc<User>,
     /// False if the client still has to authenticate.
@@ -40,11 +39,6 @@ impl Login {
             Login { name, number: 0, user, is_done, is_unrestricted: false, generation, early };
         login.is_unrestricted = login.needs_no_checks();
         login
-    }
-
-    /// Returns the number of a user. That of the default user takes one byte in a call.
-    pub(super) fn number_of(name: &str) -> u64 {
-        if name == DEFAULT_USER { 0 } else { Manners::number_of(name) }
     }
 
     /// True if the client may do everything, and its login will not be checked again.

@@ -12,7 +12,7 @@ use tombolo_redis::spec::{ADMIN, Spec, WHILE_JOINING};
 use super::listening::Listens;
 use super::login::Login;
 use super::state::Session;
-use crate::resp::acl::{DEFAULT_USER, log};
+use crate::resp::acl::{DEFAULT_USER, log, user_number};
 use crate::rights::{Rights, key_name_of};
 
 impl Session {
@@ -39,7 +39,7 @@ impl Session {
             self.log_refusal("auth", self.context(), command, Some(name));
             return Err(Failure::WrongPassword);
         };
-        let number = Login::number_of(&name);
+        let number = user_number(&name, user.id);
         self.login =
             Login { name, number, user, is_done: true, is_unrestricted: false, generation, early };
         self.login.is_unrestricted = self.login.needs_no_checks();
@@ -84,6 +84,8 @@ impl Session {
             self.login.is_done =
                 self.shared.admits(&user, password.as_deref(), self.client.address);
         }
+        // An early login changes from the id in the ACL file to the id in the cluster.
+        self.login.number = user_number(&self.login.name, user.id);
         self.login.user = user;
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();

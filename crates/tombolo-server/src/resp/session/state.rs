@@ -9,10 +9,10 @@ use tombolo::raw::{Account, RawTable};
 use tombolo_platform::task;
 use tombolo_redis::protocol::{Failure, Protocol, Reply};
 use tombolo_redis::spec::{Done, READ, REMOVES, Spec, WRITE};
-use tombolo_redis::{Announces, Manners, Ticket, Yields};
+use tombolo_redis::{Announces, Manners, Ticket, Yields, check_publish};
 
 use super::barrier::Barrier;
-use super::listening::{Listening, Listens, check_channel};
+use super::listening::{Listening, Listens};
 use super::login::Login;
 use super::meter::Meter;
 use super::outbox::Outbox;
@@ -21,7 +21,7 @@ use super::tracking::Tracking;
 use super::wanted::Wanted;
 use super::watches::Watches;
 use super::writes::Writes;
-use crate::databases::Selected;
+use crate::databases::{Selected, is_placeholder};
 use crate::resp::clients::monitors::Monitoring;
 use crate::resp::clients::pause_budget::TimedPause;
 use crate::resp::clients::registry::{Activity, ClientInfo};
@@ -50,6 +50,9 @@ pub(crate) struct Session {
     pub(crate) table: RawTable,
     /// Database number by which the table was selected. `None` if it was selected by name.
     pub(crate) number: Option<u8>,
+    /// One bit for each database number that was opened while it could still be given to another
+    /// table. See `provisional.rs`.
+    pub(crate) provisional: u16,
     /// The number of the table in [`Manners`].
     table_number: u64,
     /// The second in which each [`Use`] of the table was last reported, or 0.
@@ -112,6 +115,7 @@ impl Session {
             yields: Yields::ToAll,
             table,
             number: Some(0),
+            provisional: 0,
             login,
             command: None,
             closes: false,
@@ -144,8 +148,9 @@ impl Session {
     #[inline]
     pub(crate) fn manners(&self) -> Manners {
         let Session { table_number: table, ticket, yields, .. } = *self;
-        let user = self.login.number;
-        Manners { yields, table, user, ticket, ..self.announcing(Announces::Commands) }
+        let Login { number: user, is_unrestricted, .. } = self.login;
+        let announcing = self.announcing(Announces::Commands);
+        Manners { yields, table, user, is_unrestricted, ticket, ..announcing }
     }
 
     /// Returns manners that only make announcements, if anybody wants them.
@@ -323,7 +328,7 @@ impl Session {
         channel: &[u8],
         message: &[u8],
     ) -> Result<usize, Failure> {
-        check_channel(channel)?;
+        check_publish(channel)?;
         let kind = if is_shard { Listens::Shard } else { Listens::Channel };
         let receivers = self.shared.node.publish(kind.topic(channel), message);
         receivers.map_err(|error| Failure::Other(format!("ERR {error}")))
@@ -347,6 +352,13 @@ impl Session {
             tracking.follow(&table);
         }
         self.table = table;
+    }
+
+    /// Notes that the connection has got `table` for a database number, and may write to it.
+    pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
+        if is_placeholder(table, number) {
+            self.provisional |= 1 << number;
+        }
     }
 
     /// Reports a use of the selected table unless that is strict, at most once a second.
@@ -374,6 +386,9 @@ impl Session {
             let gone =
                 || if self.number == Some(0) { Failure::Loading } else { dropped(&self.table) };
             let table = table.ok_or_else(gone)?;
+            if let Some(number) = self.number {
+                self.note_opened(&table, number);
+            }
             self.select(Selected { table, number: self.number });
         }
         // A table that waits for its first sync would show too few records. Redis reports the same
