@@ -3,9 +3,11 @@
 /// A kind of state that a table keeps for an absent node, as far as it fits a budget.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Budget {
-    /// The leftovers of expired and deleted keys that an absent member may have.
+    /// The leftovers of expired and deleted keys that an absent member may have, and the records of
+    /// timed-out leases that it lacks.
     Leftovers,
-    /// The dots of expired members that a forgotten node may have renewed (rule 18).
+    /// The dots of expired members and leases that a forgotten node may have renewed (rule 18),
+    /// and of the hidden records that it owns.
     Reclaimed,
     /// The tombstones of a table whose last writer wins (rule 7).
     Tombstones,
@@ -43,8 +45,13 @@ impl Budget {
     /// The fault that a merge may have once the budget is exceeded.
     pub fn risk(self) -> &'static str {
         match self {
-            Budget::Leftovers => "deleted increments may return, and renewed keys may lack members",
-            Budget::Reclaimed => "keys that a forgotten node has renewed may lose members",
+            Budget::Leftovers => {
+                "deleted increments may return, renewed keys may lack members, and leases may end"
+            }
+            Budget::Reclaimed => {
+                "keys that a forgotten node has renewed may lose members, and its leases and own \
+                 records may end"
+            }
             Budget::Tombstones => "deleted keys may return with an older write",
             Budget::Deletes => "deleted keys may return with a renewal",
             Budget::Markers => "members of deleted collections may return",

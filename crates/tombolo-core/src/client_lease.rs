@@ -1,10 +1,16 @@
-//! Leases of clients: owners of records that last as long as somebody renews them (rule 20).
+//! Client leases: owners of records that last as long as somebody renews them.
 //!
-//! A lease is two records of its table. The *grant* is written once, and its delete ends the lease
-//! for good. The *term* is written at each renewal. Both belong to an owner that is never up, the
-//! lease's *keeper*, so that no reader sees them.
+//! A chat server takes a lease, and writes `ada` with it. If the server dies, the renewals stop,
+//! and every node hides `ada` by itself when the term is over. No node writes anything for that.
+//!
+//! A lease is two records of its table. The *grant* is written once, and its delete revokes the
+//! lease for good. The *term* is written at each renewal. Both belong to an owner that is never
+//! up, the lease's *keeper*, so that no reader sees them. The records that a client writes with the
+//! lease name the lease as their owner.
+//!
+//! This file has the formats. `replica/leases` has the index of a table's leases, and the rules by
+//! which their records are hidden and freed.
 
-use crate::clock::Dot;
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -22,6 +28,12 @@ pub struct LeaseId(u64);
 impl LeaseId {
     /// The beginning of the keys of all grants and terms.
     pub const RECORDS: [u8; 4] = [0xff, 0x54, 0xff, 0xfe];
+
+    /// The lowest id.
+    pub(crate) const FIRST: LeaseId = LeaseId(0);
+
+    /// The highest id.
+    pub(crate) const LAST: LeaseId = LeaseId((1 << BITS) - 1);
 
     /// Returns the id that a random number stands for.
     pub fn new(random: u64) -> LeaseId {
@@ -45,6 +57,19 @@ impl LeaseId {
     #[inline]
     pub fn of_keeper(owner: Incarnation) -> Option<LeaseId> {
         (owner.0 >> BITS == KEEPER).then(|| LeaseId::new(owner.0))
+    }
+
+    /// Returns the lease that `entry` belongs to, as a record, a grant or a term.
+    #[inline]
+    pub fn of_entry(entry: &EntryRef<'_>) -> Option<LeaseId> {
+        let owner = entry.mark.owner?;
+        LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner))
+    }
+
+    /// Returns the lease whose grant has this key.
+    pub fn of_grant(key: &[u8]) -> Option<LeaseId> {
+        let id = key.strip_prefix(&LeaseId::RECORDS)?.strip_suffix(b"g")?;
+        Some(LeaseId::new(u64::from_be_bytes(id.try_into().ok()?)))
     }
 
     /// The owner of the records that were written with the lease.
@@ -86,31 +111,30 @@ pub struct ClientLease {
     pub user: u64,
     /// The end of the latest term. Of concurrent renewals the longest counts.
     pub until: Millis,
-    /// A write of that term from after its end. A node that has seen it renews the lease no more.
-    pub witness: Option<Dot>,
 }
 
 impl ClientLease {
     /// Reads a lease from its records. `None` without a grant.
     pub fn read(id: LeaseId, entries: Entries<'_>) -> Option<ClientLease> {
-        let [grant, term] = id.records();
         let mut found = None;
-        entries(&grant, &mut |entry| {
+        entries(&id.records()[0], &mut |entry| {
             if let ([span, user], []) = entry.value.unwrap_or_default().as_chunks() {
-                let [span, user] = [*span, *user].map(u64::from_be_bytes);
-                found = Some(ClientLease { span, user, until: Millis(0), witness: None });
+                found = Some([*span, *user].map(u64::from_be_bytes));
             }
         });
-        let mut lease = found?;
-        entries(&term, &mut |entry| {
-            let Some(Ok(until)) = entry.value.map(<[u8; 8]>::try_from) else { return };
-            let until = Millis(u64::from_be_bytes(until));
-            let witness = (entry.stamp.millis() >= until).then_some(entry.dot);
-            if (until, witness) > (lease.until, lease.witness) {
-                lease = ClientLease { until, witness, ..lease };
+        let [span, user] = found?;
+        Some(ClientLease { span, user, until: ClientLease::read_term(id, entries) })
+    }
+
+    /// Reads the end of the latest term of a lease, or 0 if no term is stored.
+    pub fn read_term(id: LeaseId, entries: Entries<'_>) -> Millis {
+        let mut latest = Millis(0);
+        entries(&id.records()[1], &mut |entry| {
+            if let Some(Ok(until)) = entry.value.map(<[u8; 8]>::try_from) {
+                latest = latest.max(Millis(u64::from_be_bytes(until)));
             }
         });
-        Some(lease)
+        latest
     }
 
     /// The value of the grant.
@@ -125,15 +149,6 @@ impl ClientLease {
 
     /// Returns true if the lease shows its records at `now`, and can be renewed.
     pub fn is_live(&self, now: Millis) -> bool {
-        now < self.until && self.witness.is_none()
+        now < self.until
     }
-}
-
-/// The next write that a lease needs whose term is over.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lapse {
-    /// Write this term again, as a witness.
-    Witness(ClientLease),
-    /// Delete the grant and the term: no member can renew the lease any more.
-    End,
 }

@@ -3,6 +3,8 @@
 //! Every change of a key goes through this type. So no change can miss the conflict ledger or the
 //! change feed.
 
+mod leases;
+
 use crate::atomic::{Remembered, RequestId, TOLD_BYTES};
 use crate::clock::{Dot, VersionVector};
 use crate::conflict::{Conflicts, Resolvable, Resolved};
@@ -158,12 +160,12 @@ impl<S: Store> Content<S> {
     /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
     pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) {
         let turned = self.replica.set_owners(up);
+        // The records of an owner that is back may be reclaimed here, although no link has broken.
+        if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
+        {
+            self.ask_for_reclaimed();
+        }
         self.feed.on_owners(turned);
-    }
-
-    /// Follows the time and the stability for the leases. See [`Replica::tick_leases`].
-    pub fn tick_leases(&mut self, stable: &VersionVector) {
-        self.feed.on_owners(self.replica.tick_leases(stable));
     }
 
     /// Returns the next keys whose siblings can be resolved. See [`Conflicts::resolvable`].
@@ -202,6 +204,7 @@ impl<S: Store> Content<S> {
     /// Removes the siblings that lose under the current policy.
     pub fn judge_anew(&mut self) {
         for key in self.conflicts.siblings().keys() {
+            self.settle_before_change(&key);
             self.replica.judge_anew(&key);
             self.follow(&key);
         }
@@ -221,9 +224,10 @@ impl<S: Store> Content<S> {
             // A renewal names the newest value of the key as its original.
             Change::Renew { .. } => self.free(key),
             Change::Reclaim { deadline } => self.prepare_reclaim(key, deadline),
-            Change::Put { .. } | Change::Delete | Change::Retract => {}
+            Change::Put { .. } | Change::Delete | Change::Withdraw { .. } | Change::Retract => {}
         }
         self.replica.begin_change(now);
+        self.settle_before_change(key);
         self.tell_expiry_of(key, now);
         self.feed.before_change(key, now, &self.replica);
         let event = self.replica.write(now, key, change);
@@ -262,6 +266,7 @@ impl<S: Store> Content<S> {
         }
         let written = self.replica.time_proved_by(op);
         self.replica.begin_change(written);
+        self.settle_before_change(op.key);
         self.tell_expiry_of(op.key, written);
         self.feed.before_change(op.key, self.replica.change_time(), &self.replica);
         self.note_foreign(op.key, &op.entry);
@@ -277,6 +282,7 @@ impl<S: Store> Content<S> {
         if !dots.is_empty() && self.replica.clear_markers().contains(key) {
             while self.free_next() {}
         }
+        self.settle_before_change(key);
         self.feed.before_change(key, self.replica.expiry_time(), &self.replica);
         if let Some(entry) = &new {
             self.replica.note_unproved_expiry(key, entry);
@@ -291,6 +297,10 @@ impl<S: Store> Content<S> {
 
     /// Reclaims the event `dot` of `key`, as `by` has done, unless it is alive here at `time`.
     pub fn reclaim(&mut self, key: &[u8], dot: Dot, time: Millis, by: Reclaimer<'_>) {
+        if let Some(id) = self.replica.lease_of_event(key, dot) {
+            return self.follow_lease_reclaim(id, key, dot);
+        }
+        self.settle_before_change(key);
         self.prepare_reclaim(key, time);
         let keeps = self.replica.keeps_held(key, dot, time, by);
         match keeps {
@@ -305,6 +315,15 @@ impl<S: Store> Content<S> {
                 }
             }
         }
+    }
+
+    /// Reclaims the value `dot` of `key`, whose owner is a hidden process.
+    pub fn reclaim_hidden(&mut self, key: &[u8], dot: Dot) {
+        self.settle_before_change(key);
+        self.replica.reclaim(key, dot);
+        // The owner has no link, and still has the value.
+        self.replica.reclaimed_mut().disturb();
+        self.follow(key);
     }
 
     /// Takes in the end of a response. See [`Replica::adopt_removals`].
@@ -339,6 +358,7 @@ impl<S: Store> Content<S> {
         let is_alive =
             is_lifetime || self.replica.keeps(key, &entry, time, Reclaimer::Asker(asked));
         if is_alive {
+            self.settle_before_change(key);
             self.replica.restore(key, entry);
             self.follow_event(key, &entry);
             self.note_kept(Kept::Offers);
@@ -373,6 +393,7 @@ impl<S: Store> Content<S> {
 
     /// Removes the value `dot` of `key`, which has expired.
     pub fn expire(&mut self, key: &[u8], dot: Dot) {
+        self.settle_before_change(key);
         self.feed.before_change(key, self.replica.time(), &self.replica);
         self.replica.expire(key, dot);
         self.follow(key);
@@ -401,6 +422,7 @@ impl<S: Store> Content<S> {
 
     /// Replaces damaged content of an event. See [`Replica::repair`].
     pub fn repair(&mut self, key: &[u8], theirs: EntryRef<'_>) {
+        self.settle_before_change(key);
         self.replica.repair(key, theirs);
         self.follow(key);
     }
@@ -424,6 +446,7 @@ impl<S: Store> Content<S> {
             Resolved::Value { .. } | Resolved::Delete => (self.replica.epoch(), None),
         };
         let mark = Mark { epoch, owner, original, ..Mark::default() };
+        self.settle_before_change(key);
         let event = self.replica.write_outcome(now, key, dots, value, expires, mark);
         self.follow(key);
         self.replica.written(&event)
@@ -435,6 +458,7 @@ impl<S: Store> Content<S> {
             self.renewals.take_overtaken(&self.replica)?;
         // The renewal may have been renewed in turn, so this delete is remembered as well.
         let mark = Mark { epoch, original: Some(original), ..Mark::default() };
+        self.settle_before_change(&key);
         let event = self.replica.write_outcome(now, &key, dots, None, None, mark);
         self.follow_event(&key, &event);
         Some((key, self.replica.written(&event)))
@@ -456,8 +480,8 @@ impl<S: Store> Content<S> {
     fn follow(&mut self, key: &[u8]) {
         self.conflicts.on_change(key, &mut self.replica);
         self.feed.on_change(key, &self.replica);
-        if self.replica.has_stale_leases() {
-            self.feed.on_owners(self.replica.refresh_leases());
+        if self.replica.has_changed_leases() {
+            self.follow_leases();
         }
     }
 }

@@ -103,6 +103,11 @@ impl Expiries {
         Some(is_announced)
     }
 
+    /// Returns true if the expiry of a value of `key` at this time was told.
+    pub fn was_told(&self, at: Millis, key: &[u8]) -> bool {
+        !self.told.is_empty() && self.told.contains(&(at, key.into()))
+    }
+
     /// Returns true if a field waits for its announcement.
     pub fn has_fields(&self) -> bool {
         !self.fields.is_empty()
@@ -168,18 +173,18 @@ impl Expiries {
     }
 
     /// Takes a key whose value has expired by `now`, or is back because the time was set back.
-    /// Returns true with it if that was announced.
-    pub fn take_turned(&mut self, now: Millis) -> Option<(Box<[u8]>, bool)> {
+    /// Returns the deadline and the key, and true if the expiry was announced.
+    pub fn take_turned(&mut self, now: Millis) -> Option<(Item, bool)> {
         if self.next().is_some_and(|at| at <= now) {
             let (item, is_announced) = self.waiting.pop_first()?;
             self.unlist_field(&item);
             self.told.insert(item.clone());
-            return Some((item.1, is_announced));
+            return Some((item, is_announced));
         }
         self.told.last().filter(|(at, _)| *at > now)?;
         let item = self.told.pop_last()?;
         self.add_waiting(item.clone());
-        Some((item.1, false))
+        Some((item, false))
     }
 
     /// Adds what the index lacks at `now`, with at most one step of the walk. Returns true if more

@@ -13,7 +13,7 @@ use crate::client_lease::LeaseId;
 use crate::entry::Entry;
 use crate::expiries::Expiries;
 use crate::id::Incarnation;
-use crate::replica::Replica;
+use crate::replica::{Replica, TurnedLeases};
 use crate::store::{Cursor, Store};
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -104,6 +104,9 @@ struct Open {
     taken: u64,
     /// Owners that went up or down, and whose records are being scanned.
     turned: BTreeSet<Incarnation>,
+    /// Owners that went up or down during that scan. They wait for the next one, because a scan
+    /// that started again would repeat its changes.
+    turned_next: BTreeSet<Incarnation>,
     /// Start of the next step of the scan for those owners' records; `None` when the scan is
     /// complete.
     next: Option<Cursor>,
@@ -220,10 +223,11 @@ impl Feed {
                 self.publish_overtaken(key, before, replica.change_time(), replica);
                 self.publish_string_beside(key, after, replica);
             }
-            let is_told = |it: &Entry| replica.hides(it.as_ref().owner()) || after.contains(it);
             // The end of a lease or a process is told once, when its records are hidden.
             let was_told = self.follow_expiries(key, before, after, replica)
-                || !self.is_turning() && before.iter().all(is_told);
+                || before
+                    .iter()
+                    .all(|it| after.contains(it) || self.was_told_hidden(key, it, replica));
             // Each node sweeps for itself, so an expired value may still lie beside the next one.
             if !was_told || shown(before, replica) != shown(after, replica) {
                 self.publish(change_between(key, before, after, replica));
@@ -282,7 +286,10 @@ impl Feed {
                 self.announce_fields(&hash, replica.time(), replica);
             }
             let turned = self.expiries().and_then(|all| all.take_turned(replica.time()));
-            let Some((key, is_announced)) = turned else { return false };
+            let Some(((at, key), is_announced)) = turned else { return false };
+            if replica.hides_owners() && self.is_deadline_hidden(&key, at, replica) {
+                continue;
+            }
             let change = standing(&key, ChangeKind::Update, ChangeKind::Delete, replica);
             bytes += change.as_ref().map_or(0, size);
             self.publish(change.map(|change| KeyChange { is_announced, ..change }));
@@ -291,6 +298,22 @@ impl Feed {
             }
         }
         true
+    }
+
+    /// Returns true if watchers know that all values of `key` which expire `at` a time are hidden.
+    fn is_deadline_hidden<S: Store>(&self, key: &[u8], at: Millis, replica: &Replica<S>) -> bool {
+        let mut due = replica.values(key);
+        due.retain(|entry| entry.expires == Some(at));
+        !due.is_empty() && due.iter().all(|entry| self.was_told_hidden(key, entry, replica))
+    }
+
+    /// Returns true if the value `entry` of `key` is hidden, and no change is pending for that.
+    fn was_told_hidden<S: Store>(&self, key: &[u8], entry: &Entry, replica: &Replica<S>) -> bool {
+        let owner = entry.as_ref().owner();
+        let is_scanned = |it: &Open| it.turned.contains(&owner) || it.turned_next.contains(&owner);
+        replica.hides(owner)
+            && replica.is_key_settled(key, owner)
+            && !self.open.as_deref().is_some_and(is_scanned)
     }
 
     /// Keeps the announcements that the bracket `holds` now, or uses them at its delete.
@@ -431,12 +454,46 @@ impl Feed {
         }
     }
 
-    /// Starts a scan for the records of owners that became hidden or visible.
+    /// Publishes what has happened to `key` because leases have ended or returned. Returns the
+    /// bytes of the changes.
+    ///
+    /// A lease may have ended and returned since the last call. A client may have cached the key as
+    /// missing in between, so watchers get both changes.
+    pub fn on_turned_leases<S: Store>(
+        &mut self,
+        key: &[u8],
+        turned: &TurnedLeases,
+        replica: &Replica<S>,
+    ) -> usize {
+        let is_news = !turned.is_empty() && replica.hides_owners();
+        let Some(open) = self.open.as_deref().filter(|_| is_news) else { return 0 };
+        let held = replica.values(key);
+        let time = replica.change_time();
+        let mut before = Vec::new();
+        let mut between = Vec::new();
+        for entry in &held {
+            let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
+                // Watchers still have an expired value, unless they were told of its expiry.
+                Some(true) => (!open.was_expiry_told(key, entry.expires), false),
+                Some(false) => (false, entry.as_ref().is_visible(time)),
+                None if replica.shows(&entry.as_ref(), time) => (true, true),
+                None => continue,
+            };
+            before.extend(is_before.then_some(entry));
+            between.extend(is_between.then_some(entry));
+        }
+        let after = shown(&held, replica);
+        let changes = [turn_between(key, &before, &between), turn_between(key, &between, &after)];
+        let bytes = changes.iter().flatten().map(size).sum();
+        changes.into_iter().for_each(|change| self.publish(change));
+        bytes
+    }
+
+    /// Schedules a scan for the records of owners that became hidden or visible.
     pub fn on_owners(&mut self, turned: BTreeSet<Incarnation>) {
         if let Some(open) = self.open.as_mut().filter(|_| !turned.is_empty()) {
-            open.turned.extend(turned);
-            // Restart the scan: a scan under way may already have passed records of these owners.
-            open.next = Some(Cursor::START);
+            open.turned_next.extend(turned);
+            open.begin_next_scan();
         }
     }
 
@@ -462,6 +519,7 @@ impl Feed {
             published += change.as_ref().map_or(OVERHEAD, size);
             self.publish(change);
         }
+        self.open.iter_mut().for_each(|open| open.begin_next_scan());
         true
     }
 
@@ -504,18 +562,34 @@ impl Open {
         self.backlog.offer(oldest, limit * BACKLOG_FACTOR);
     }
 
+    fn was_expiry_told(&self, key: &[u8], expires: Option<Millis>) -> bool {
+        self.expiries.as_ref().zip(expires).is_some_and(|(all, at)| all.was_told(at, key))
+    }
+
+    /// Begins the scan for the owners that wait for one, unless a scan is under way.
+    fn begin_next_scan(&mut self) {
+        if self.next.is_none() && self.due.is_empty() {
+            self.turned = core::mem::take(&mut self.turned_next);
+            self.next = (!self.turned.is_empty()).then_some(Cursor::START);
+        }
+    }
+
     /// Scans one step of the store, starting at `from`, for records of owners that went up or down.
     fn find_due<S: Store>(&mut self, from: &Cursor, replica: &Replica<S>) {
         // Only keys are collected here. Their values are read when the change is published, and may
         // be newer by then.
-        let Open { turned, due, .. } = self;
-        self.next = replica.store().walk(from, &mut |key, entry| {
+        let mut found: Vec<(Box<[u8]>, ChangeKind)> = Vec::new();
+        let next = replica.store().walk(from, &mut |key, entry| {
             // The entries of one key are visited one after the other.
-            let is_new = due.last().is_none_or(|(last, _)| **last != *key);
-            if is_new && entry.value.is_some() && turned.contains(&entry.owner()) {
-                due.push((key.into(), ChangeKind::Shown));
+            let is_new = found.last().is_none_or(|(last, _)| **last != *key);
+            let has_turned = entry.value.is_some() && self.turned.contains(&entry.owner());
+            if is_new && has_turned && !self.was_expiry_told(key, entry.expires) {
+                found.push((key.into(), ChangeKind::Shown));
             }
         });
+        self.next = next;
+        self.due = found;
+        let Open { turned, due, .. } = self;
         for (key, shows) in due {
             let held = replica.values(key);
             let stays =
@@ -524,9 +598,6 @@ impl Open {
             if stays && !differ(&held.iter().collect::<Vec<_>>()) {
                 *shows = ChangeKind::Update;
             }
-        }
-        if self.next.is_none() {
-            self.turned.clear();
         }
     }
 }
@@ -555,6 +626,21 @@ fn change_between<S: Store>(
     // If the key held no value before, watchers cannot know of one, and need no delete.
     let of = is.last().or(was.last()).copied().or(before.last())?;
     change(key, kind, of, contested)
+}
+
+/// The change that readers see when the visible values of `key` go from `before` to `after`
+/// because owners were hidden or shown.
+fn turn_between(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<KeyChange> {
+    if before == after {
+        return None;
+    }
+    let Some(newest) = after.last() else {
+        return change(key, ChangeKind::Hidden, before.last()?, false);
+    };
+    // If another owner has the same value, readers see nothing new.
+    let is_same = !before.is_empty() && !differ(&[before, after].concat());
+    let kind = if is_same { ChangeKind::Update } else { ChangeKind::Shown };
+    change(key, kind, newest, differ(after))
 }
 
 /// The current state of `key` as a change: of kind `shows` if a value is visible, else

@@ -39,6 +39,7 @@ mod members;
 mod message;
 mod node;
 mod progress;
+mod radix_map;
 mod renewals;
 mod replica;
 mod roster;
@@ -49,10 +50,11 @@ mod sync;
 mod table;
 mod table_name;
 mod time;
+mod visible_owners;
 mod word;
 
 pub use budgets::{Budget, Overruns};
-pub use client_lease::{ClientLease, Entries, Lapse, LeaseId};
+pub use client_lease::{ClientLease, Entries, LeaseId};
 pub use clock::{Clock, ClusterClock, DIGEST_PARTS, Dot, DotSet, Dots, Origins, VersionVector};
 pub use conflict::{Conflict, Ledger, Outcome, Resolvable, Resolved, Undecided};
 pub use declaration::{
@@ -87,7 +89,7 @@ pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
 pub use progress::Progress;
-pub use replica::{Reclaimed, Sweep, Written};
+pub use replica::{ForgottenMember, LeaseInfo, LeasePhase, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Cursor, Replacement, Store, Takes};
 pub use sync::{
@@ -97,4 +99,5 @@ pub use sync::{
 pub use table::{Arrival, Installed, Limits, Replayed, Table};
 pub use table_name::{FIRST_LOGGED, full_name, is_full_name, is_table_name, split_name};
 pub use time::{Millis, Stamp};
+pub use visible_owners::VisibleOwners;
 pub use word::UnknownWord;

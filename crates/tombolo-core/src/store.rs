@@ -1,9 +1,11 @@
 //! The store of a table's records.
 
+use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
 use crate::entry::{Entry, EntryRef, Original};
 use crate::id::Incarnation;
 use crate::time::Millis;
+use crate::visible_owners::VisibleOwners;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -12,6 +14,9 @@ pub(crate) const NO_KEYS: &BTreeSet<Box<[u8]>> = &BTreeSet::new();
 
 /// Bytes that a record which lies by itself takes at least, beside its key and value.
 const OVERHEAD: usize = 48;
+
+/// Bytes that the index of leases takes at least for a record, a grant or a term, beside its key.
+const LEASE_OVERHEAD: usize = 64;
 
 /// A function that returns true for the entries to remove.
 pub type Takes<'a> = dyn FnMut(EntryRef<'_>) -> bool + 'a;
@@ -31,7 +36,8 @@ impl Replacement<'_> {
     /// Returns about the bytes that `store` gains, if each entry of the key lies by itself.
     pub fn growth_as_record<S: Store + ?Sized>(&self, store: &S) -> i64 {
         let size = |entry: &EntryRef<'_>| {
-            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD) as i64
+            let indexed = LeaseId::of_entry(entry).map_or(0, |_| self.key.len() + LEASE_OVERHEAD);
+            (self.key.len() + entry.value.map_or(0, <[u8]>::len) + OVERHEAD + indexed) as i64
         };
         let mut growth = self.new.iter().map(size).sum();
         store.entries(self.key, &mut |entry| {
@@ -220,13 +226,23 @@ pub trait Store {
 
     /// Restricts readers to the records of these owners; `None` shows all records. This affects
     /// only concurrent readers: the table's own steps track the owners themselves.
-    fn show_owners(&mut self, _up: Option<&BTreeSet<Incarnation>>) {}
+    ///
+    /// `turned` are the owners that became hidden or visible since the last call. In a batch, the
+    /// change takes effect at the commit.
+    fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
 
-    /// Tells concurrent readers if a lease hides records (rule 20).
-    fn show_leases_hide(&mut self, _hides_any: bool) {}
+    /// Tells concurrent readers the number of keys whose values all belong to leases that are not
+    /// live. `None` while the table has not counted the keys of a lease that has ended or returned.
+    fn show_hidden_keys(&mut self, _count: Option<usize>) {}
 
     /// Tells concurrent readers if the table is catching up (rule 16).
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
+
+    /// Updates the store's own indexes for up to `most` records whose owners were hidden or shown.
+    /// Returns true if more such records are left.
+    fn reindex_step(&mut self, _most: usize) -> bool {
+        false
+    }
 }
 
 /// The reference store: ordered, single-threaded, obviously right.

@@ -1,7 +1,7 @@
 //! The members that lag behind, and the keys that they may know.
 
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Incarnation, Millis, Store, Table, VersionVector};
+use tombolo_core::{ForgottenMember, Incarnation, Millis, Store, Table, VersionVector};
 
 /// Number of rounds for which a member may leave writes unconfirmed before it counts as absent.
 const PATIENCE: u64 = 2;
@@ -81,6 +81,39 @@ impl Contacts {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
         }
         Attendance { absence, confirmed, settled: self.settled.clone() }
+    }
+}
+
+/// The members that may be renewing client leases on another side of a network partition.
+#[derive(Default)]
+pub(crate) struct LeaseContacts {
+    contacts: Contacts,
+    forgotten: BTreeMap<Incarnation, ForgottenMember>,
+    last_round: Millis,
+}
+
+impl LeaseContacts {
+    /// Tells `table` which members are absent or forgotten, once in each `round` of milliseconds.
+    pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round: u64) {
+        if now.0.abs_diff(self.last_round.0) < round {
+            return;
+        }
+        self.last_round = now;
+        let may_run = table.roster().may_run.iter().copied();
+        let forgotten = may_run.filter(|process| !table.members().contains(process));
+        let last_contact = |process: Incarnation| {
+            // Without a contact, the process may know every lease so far, and none of the writes.
+            let contact = self.contacts.members.get(&process);
+            let member = self.forgotten.get(&process).copied().unwrap_or(ForgottenMember {
+                since: contact.map_or(now, |it| it.time).plus(round),
+                confirmed: contact.map_or(0, |it| it.confirmed.reach(table.me())),
+            });
+            (process, member)
+        };
+        self.forgotten = forgotten.map(last_contact).collect();
+        let absence = self.contacts.attendance(table, now, round).absence;
+        let forgotten = self.forgotten.values().copied().collect();
+        table.set_absent_members(absence.map(|it| it.since), forgotten);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::transaction::{Draft, Start, Transaction};
 use crate::writes::Writes;
 use std::{collections::BTreeSet, sync::Arc};
 use tombolo_core::{
-    Budget, Change, Dot, ExclusiveWrite, Incarnation, Millis, OpRef, Request, RequestRef,
+    Budget, Change, Dot, ExclusiveWrite, Incarnation, LeaseId, Millis, OpRef, Request, RequestRef,
     Resolvable, Resolved, Stamp, Store, TOLD_BYTES, Table, Written,
 };
 
@@ -360,7 +360,7 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
         if self.pressure == Pressure::None && self.keyspace.rules.max_bytes == usize::MAX {
             return Ok(());
         }
-        let replaced = |record: &[u8]| self.table.largest_value(record);
+        let replaced = |record: &[u8]| self.table.replaced_bytes(record);
         let bytes = self.room().needed(changes.clone(), replaced, self.records, self.now);
         if bytes > 0 && !self.evict_for(bytes, is_spared) {
             return Err(Refusal::MemoryFull);
@@ -418,6 +418,15 @@ impl<'r, S: Store> Writer<'_, 'r, S> {
             send(self.outbox, &key, None, &written);
         }
         self.table.last_written() > before
+    }
+
+    /// Deletes the grant of a lease, also on a node that does not lead. Every node then removes the
+    /// other entries by itself.
+    pub(crate) fn delete_grant(&mut self, id: LeaseId) {
+        let [grant, _] = id.records();
+        if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
+            send(self.outbox, &grant, None, &written);
+        }
     }
 
     /// Writes keys again with this island's values, to override the writes that only another island

@@ -1,6 +1,7 @@
 //! The error of an operation in a transaction.
 
 use serde::{Deserialize, Serialize};
+use tombolo_core::{Declaration, Encoding, Kind, OwnerDown, Policy};
 
 /// Error of an operation in a [`Transaction`](crate::Transaction).
 ///
@@ -34,10 +35,10 @@ pub enum TransactionError {
     MemoryFull,
     /// The declaration of the table allows no collections.
     #[error(
-        "this table holds only strings; collections need kind=set policy=newest, with no other \
-         option than consistency, max_memory and evict"
+        "this table holds only strings, and no hashes, sets, sorted sets, lists or streams, \
+         because {0}"
     )]
-    OnlyStrings,
+    OnlyStrings(StringsOnly),
     /// The key begins with the bytes that mark the members of collections. Choose another key.
     #[error("keys that begin with the bytes FF 54 FF are reserved")]
     Reserved,
@@ -68,7 +69,10 @@ pub enum TransactionError {
     #[error("the node has returned and may have written this key since; leave the key as it is")]
     Spared,
     /// The table is a bag, and the operation needs another type than a set.
-    #[error("this table is a bag, whose keys are sets; use the commands of sets")]
+    #[error(
+        "this table is a bag, whose keys are sets: it has no strings, hashes, sorted sets, lists \
+         or streams; use the commands of sets, such as SADD, or a table with KIND set"
+    )]
     OnlySets,
     /// The table does not hide records, and so has no leases.
     #[error("leases need a table with owner_down=hide; create one, and select it")]
@@ -76,7 +80,62 @@ pub enum TransactionError {
     /// The lease has ended, was never taken in this table, or belongs to another user.
     #[error("this user has no such lease in this table; take a new one, and write again")]
     NoLease,
-    /// The user has 10,000 live leases in the table.
-    #[error("this user has 10000 leases in this table; revoke some, or write more with each")]
+    /// The user has 100,000 live leases in the table.
+    #[error("this user has 100000 leases in this table; revoke some, or write more with each")]
     TooManyLeases,
+    /// A call was given a lease, but has no use for one.
+    #[error(
+        "this call neither writes a value nor removes one by its owner, so it takes no lease; \
+         nothing was changed; leave `.lease()` out"
+    )]
+    LeaseUnused,
+}
+
+/// The setting because of which a table takes no collections. Its text names the alternative.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StringsOnly {
+    /// The table keeps its keys in order. A bag reports [`TransactionError::OnlySets`] instead.
+    #[error("it has kind=ordered_set, which sorts plain keys; use a table with KIND set")]
+    Kind,
+    /// The table has the values of a Rust program.
+    #[error("it has encoding=typed; use a table with ENCODING bytes, or a Database in Rust")]
+    Typed,
+    /// The records of the table end with their node or lease.
+    #[error(
+        "it has owner_down=hide, and each record ends with its own node or lease; for sets whose \
+         members end so, create a table with KIND bag OWNER_DOWN hide, or else store the object \
+         as one string"
+    )]
+    Hides,
+    /// The policy of the table is not `newest`.
+    #[error(
+        "its policy compares whole values, and only the policy newest merges collections member \
+         by member; store the object as one string, such as JSON, or use a table with POLICY newest"
+    )]
+    Policy,
+    /// The table has a default time to live.
+    #[error(
+        "it has a default TTL, which would expire each member by itself; use a table without \
+         TTL, and EXPIRE each key"
+    )]
+    Ttl,
+}
+
+impl StringsOnly {
+    /// Returns the first setting that rules out collections, or `None` if the table takes them.
+    pub(crate) fn of(declaration: &Declaration) -> Option<StringsOnly> {
+        let cause = if declaration.kind != Kind::Set {
+            StringsOnly::Kind
+        } else if declaration.encoding != Encoding::Bytes {
+            StringsOnly::Typed
+        } else if declaration.owner_down != OwnerDown::Keep {
+            StringsOnly::Hides
+        } else if declaration.policy != Policy::Newest && !declaration.is_strict() {
+            StringsOnly::Policy
+        } else {
+            StringsOnly::Ttl
+        };
+        (!declaration.takes_collections()).then_some(cause)
+    }
 }

@@ -87,7 +87,10 @@ impl<S: Store> Writer<'_, '_, S> {
 
     /// Frees some of the records that readers do not see. Returns false if there are none.
     fn free_leftovers(&mut self, bytes: usize, spared: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.table.free_cleared() || self.free_dead(bytes, spared)
+        self.table.free_cleared()
+            || self.table.free_leases(self.now, true)
+            || self.table.free_hidden_records(true)
+            || self.free_dead(bytes, spared)
     }
 
     /// Evicts until `wanted` bytes are freed, and the table has room for `bytes` more. Leftovers

@@ -115,9 +115,9 @@ impl<S: Store> Writer<'_, '_, S> {
             return Upkeep::default();
         }
         let Rules { has_collections, is_strict, .. } = self.keyspace.rules;
-        let has_more = self.table.has_leases() && self.end_leases();
+        let has_leases_left = self.table.needs_lease_upkeep() && self.clean_leases();
         if !has_collections || self.table.is_paused() {
-            return Upkeep { has_more, ..Upkeep::default() };
+            return Upkeep { has_more: has_leases_left, ..Upkeep::default() };
         }
         if is_strict {
             // The leader adds the step to a round: see `Writer::clean_in`.
@@ -135,7 +135,7 @@ impl<S: Store> Writer<'_, '_, S> {
         }
         let folding = self.fold();
         Upkeep {
-            has_more: has_more || folding.has_more,
+            has_more: has_more || has_leases_left || folding.has_more,
             needs_leader: needs_leader || folding.needs_leader,
             conflicts: mem::take(&mut self.keyspace.conflicts),
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use tombolo_core::{
     BTreeStore, Cursor, Dot, EntryRef, Incarnation, Millis, Original, Store, VersionVector,
 };
-use tombolo_core::{Replacement, Takes};
+use tombolo_core::{Replacement, Takes, VisibleOwners};
 use tombolo_data::Arrivals;
 use tombolo_store::{ConcurrentStore, Order, Reader, Records};
 
@@ -149,12 +149,12 @@ impl Store for SimStore {
         self.shipped.take_cleared()
     }
 
-    fn show_leases_hide(&mut self, hides_any: bool) {
-        self.shipped.show_leases_hide(hides_any);
+    fn show_hidden_keys(&mut self, count: Option<usize>) {
+        self.shipped.show_hidden_keys(count);
     }
 
-    fn show_owners(&mut self, up: Option<&BTreeSet<Incarnation>>) {
-        self.shipped.show_owners(up);
+    fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
+        self.shipped.show_owners(owners, turned);
     }
 
     fn show_catching_up(&mut self, is_catching_up: bool) {

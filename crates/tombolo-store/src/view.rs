@@ -5,7 +5,7 @@ use crate::record::{Rare, Record};
 use arc_swap::{ArcSwapOption, Guard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use tombolo_core::{EntryRef, Incarnation, Mark, Millis};
+use tombolo_core::{EntryRef, Mark, Millis, VisibleOwners};
 use tombolo_data::{Aspect, Merged, Objects, Part, Subject};
 
 /// A policy that makes one value of siblings, which are concurrent writes that no later write
@@ -102,15 +102,24 @@ pub(crate) struct Lens {
     /// True once `owners` was set. Most tables never hide owners, and their reads should not pay
     /// for the check. It is never reset, so that concurrent changes cannot leave a wrong value.
     lists_owners: AtomicBool,
-    owners: ArcSwapOption<Arc<[Incarnation]>>,
+    owners: ArcSwapOption<VisibleOwners>,
 }
 
 /// The list of owners that one read uses.
-type Owners = Option<Guard<Option<Arc<Arc<[Incarnation]>>>>>;
+type Owners = Option<Guard<Option<Arc<VisibleOwners>>>>;
 
 impl Lens {
     pub(crate) fn set_view(&self, view: Arc<dyn View>) {
         self.view.store(Some(Arc::new(view)));
+    }
+
+    /// Returns a lens with the present view and owners, which later changes do not reach.
+    pub(crate) fn frozen(&self) -> Lens {
+        Lens {
+            view: ArcSwapOption::new(self.view.load_full()),
+            lists_owners: AtomicBool::new(self.lists_owners.load(Relaxed)),
+            owners: ArcSwapOption::new(self.owners.load_full()),
+        }
     }
 
     /// Returns the view if it calls a function of the program.
@@ -123,15 +132,15 @@ impl Lens {
     }
 
     /// The owners whose entries are shown, if those of others are hidden.
-    pub(crate) fn owners(&self) -> Option<Arc<[Incarnation]>> {
-        self.owners.load().as_deref().cloned()
+    pub(crate) fn owners(&self) -> Option<Arc<VisibleOwners>> {
+        self.owners.load_full()
     }
 
-    pub(crate) fn show_owners(&self, owners: Option<Arc<[Incarnation]>>) {
+    pub(crate) fn show_owners(&self, owners: Option<Arc<VisibleOwners>>) {
         if owners.is_some() {
             self.lists_owners.store(true, Relaxed);
         }
-        self.owners.store(owners.map(Arc::new));
+        self.owners.store(owners);
     }
 
     /// Does the same as [`Look::show`], for a single lookup.
@@ -290,6 +299,6 @@ fn is_unexpired(entry: &EntryRef<'_>, now: impl Fn() -> Millis) -> bool {
 }
 
 /// True if entries of this owner are shown. Without a list, those of all are.
-fn lists(owners: &Option<Arc<Arc<[Incarnation]>>>, entry: &EntryRef<'_>) -> bool {
-    owners.as_ref().is_none_or(|owners| owners.binary_search(&entry.owner()).is_ok())
+fn lists(owners: &Option<Arc<VisibleOwners>>, entry: &EntryRef<'_>) -> bool {
+    owners.as_ref().is_none_or(|owners| owners.contains(entry.owner()))
 }

@@ -133,6 +133,7 @@ impl<S: Store> Replica<S> {
         self.tombstones.insert(dot, key, true);
         // The value that expired was counted, so there is at least one.
         self.recount(values, values - 1);
+        self.index_leases(key, None);
     }
 }
 

@@ -25,12 +25,13 @@ pub use delta::{Delta, Discarded};
 use expiry::Expiring;
 pub use expiry::{End, Sweep};
 use horizon::Horizon;
+pub use leases::{ForgottenMember, LeaseInfo, LeasePhase, TurnedLeases};
 pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
 pub use write::Written;
 
 use crate::clock::{Clock, Dot, Origins, VersionVector};
-use crate::declaration::{Declaration, Epochs, Kind};
+use crate::declaration::{Declaration, Epochs, Kind, OwnerDown};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::store::{NO_KEYS, Store};
@@ -56,6 +57,8 @@ pub struct Replica<S> {
     /// False if no key has a special meaning, even if it looks like that of a clear marker.
     has_collections: bool,
     is_bag: bool,
+    /// True if the declaration has `owner_down=hide`.
+    allows_leases: bool,
     horizon: Horizon,
     basis: Basis,
     /// The cluster time that was passed to the last step.
@@ -91,6 +94,7 @@ impl<S: Store> Replica<S> {
             precedence: Precedence::new(declaration, epochs),
             has_collections: declaration.takes_collections(),
             is_bag: declaration.kind == Kind::Bag,
+            allows_leases: declaration.owner_down == OwnerDown::Hide,
             horizon: Horizon::default(),
             basis: Basis::default(),
             time: Millis(0),
@@ -109,6 +113,7 @@ impl<S: Store> Replica<S> {
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
         self.has_collections = declaration.takes_collections();
+        self.allows_leases = declaration.owner_down == OwnerDown::Hide;
     }
 
     /// The epoch that events written now belong to.
@@ -491,6 +496,7 @@ impl<S: Store> Replica<S> {
             }
         }
         self.recount(before, after);
+        self.index_leases(key, new);
         debug_assert_eq!(self.count_values(key), after, "the store holds what was counted");
     }
 

@@ -1,13 +1,12 @@
 //! Owners of records: hidden while they are down, purged once they are superseded (rule 10).
 
 use super::Replica;
-use super::leases::{Leases, Turned};
-use crate::client_lease::{Lapse, LeaseId};
-use crate::clock::{Dot, VersionVector};
+use super::leases::LeaseIndex;
+use crate::client_lease::LeaseId;
+use crate::clock::Dot;
 use crate::entry::Entry;
 use crate::id::Incarnation;
 use crate::store::Store;
-use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
@@ -21,14 +20,14 @@ pub(super) struct Owners {
     up: Option<BTreeSet<Incarnation>>,
     /// Owners that a newer process of the same name has replaced. Their records are refused.
     superseded: BTreeSet<Incarnation>,
-    /// Superseded owners and ended leases with live records here, which a sweep must remove.
+    /// Superseded owners with live records here, which a sweep must remove.
     purged: BTreeSet<Incarnation>,
     /// Number of live records whose owner is not the process that wrote them.
     lent: usize,
     /// By process: the number of live records that the process owns, minus the number that it
     /// wrote. Entries of 0 are left out.
     surplus: BTreeMap<Incarnation, i64>,
-    leases: Leases,
+    pub(super) leases: LeaseIndex,
 }
 
 impl Owners {
@@ -39,7 +38,13 @@ impl Owners {
 
     /// Returns true if readers do not see the records of `owner`.
     pub(super) fn hides(&self, owner: Incarnation) -> bool {
-        self.up.as_ref().is_some_and(|up| !up.contains(&owner) && !self.leases.shows(owner))
+        self.up.is_some() && !self.leases.visible.contains(owner)
+    }
+
+    /// Returns true if writers do not see the records of `owner`. Only the writes of a lease reach
+    /// its grant and its term, and they see both.
+    pub(super) fn hides_from_writers(&self, owner: Incarnation) -> bool {
+        self.hides(owner) && LeaseId::of_keeper(owner).is_none()
     }
 
     /// Returns true if records of `owner` are refused, because the owner is superseded.
@@ -64,10 +69,11 @@ impl Owners {
         let Some(owner) = owner else { return };
         debug_assert!(by > 0 || self.lent > 0, "a lent record that goes was counted");
         self.lent = self.lent.saturating_add_signed(by as isize);
-        self.leases.count(dot, owner, by as isize);
         // `owned` starts from an origin's live dots, so move this record from its writer's count to
-        // its owner's.
-        for (process, by) in [(owner, by), (dot.origin, -by)] {
+        // its owner's. The index of leases counts the records of leases.
+        let is_lease = LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_some();
+        let gain = (!is_lease).then_some((owner, by));
+        for (process, by) in gain.into_iter().chain([(dot.origin, -by)]) {
             let surplus = self.surplus.entry(process).or_default();
             *surplus += by;
             if *surplus == 0 {
@@ -92,78 +98,36 @@ impl<S: Store> Replica<S> {
             self.owners.superseded.clear();
             self.owners.purged.clear();
         }
+        let is_switched = self.owners.up.is_some() != up.is_some();
+        self.owners.leases.visible.set_processes(up.iter().flatten().copied());
         self.owners.up = up;
-        self.show_owners();
         // Watchers are told only about owners whose visibility changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
+        let mut turned: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
+        if is_switched {
+            turned.extend(self.owners.leases.hidden_owners());
+        }
+        self.show_owners(&turned);
+        turned.into_iter().collect()
+    }
+
+    /// Publishes the visible owners to the store's readers. `turned` are those that have changed.
+    pub(super) fn show_owners(&mut self, turned: &[Incarnation]) {
+        // This comes first, so that no reader pairs the new owners with the old count.
+        self.show_hidden_keys();
+        let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
+        self.store.show_owners(visible, turned);
         self.stirred = true;
-        hidden.symmetric_difference(&hides).copied().collect()
     }
 
-    fn show_owners(&mut self) {
-        let Owners { up, leases, .. } = &self.owners;
-        let shown = up.as_ref().map(|up| up.iter().copied().chain(leases.live()).collect());
-        self.store.show_owners(shown.as_ref());
-        self.store.show_leases_hide(self.owners.leases.hides_any());
-    }
-
-    /// Returns true if any record belongs to a client's lease, or did a moment ago.
-    pub fn has_leases(&self) -> bool {
-        !self.owners.leases.is_empty()
+    /// Returns true if the table hides the records of owners that are not up.
+    pub fn hides_owners(&self) -> bool {
+        self.owners.are_watched()
     }
 
     /// Returns true if the records of `owner` are hidden.
     pub fn hides(&self, owner: Incarnation) -> bool {
         self.owners.hides(owner)
-    }
-
-    /// Returns true if the last change was that of a grant or a term.
-    #[inline]
-    pub fn has_stale_leases(&self) -> bool {
-        self.owners.leases.are_stale()
-    }
-
-    /// Takes in changed grants and terms. Returns the owners whose records became hidden or
-    /// visible.
-    #[cold]
-    pub fn refresh_leases(&mut self) -> BTreeSet<Incarnation> {
-        let time = self.expiry_time();
-        let turned = self.owners.leases.refresh(&self.store, time);
-        self.show_leases(turned)
-    }
-
-    /// Hides the records of the leases whose term is over, and has the next sweeps remove those of
-    /// the leases that have ended. Returns the owners whose records became hidden or visible.
-    pub fn tick_leases(&mut self, stable: &VersionVector) -> BTreeSet<Incarnation> {
-        let time = self.expiry_time();
-        let turned = self.owners.leases.tick(time);
-        if self.owners.are_watched() && self.is_whole() {
-            self.owners.purged.extend(self.owners.leases.ended(|dot| stable.covers(dot)));
-            self.forget_purged();
-        }
-        self.store.show_leases_hide(self.owners.leases.hides_any());
-        self.show_leases(turned)
-    }
-
-    fn show_leases(&mut self, turned: Turned) -> BTreeSet<Incarnation> {
-        if turned.is_empty() || !self.owners.are_watched() {
-            return BTreeSet::new();
-        }
-        self.show_owners();
-        self.stirred = true;
-        turned.into_iter().filter(|(_, has_any)| *has_any).map(|(id, _)| id.owner()).collect()
-    }
-
-    /// Returns the next `most` writes for the leases whose term has ended by `time`. In a table
-    /// that no longer hides, all leases end, and their records stay.
-    pub fn lapses(
-        &self,
-        time: Millis,
-        stable: &VersionVector,
-        most: usize,
-    ) -> Vec<(LeaseId, Lapse)> {
-        let time = self.owners.are_watched().then_some(time);
-        self.owners.leases.lapses(time, |dot| stable.covers(dot)).take(most).collect()
     }
 
     /// Returns true if writes of `owner` are refused, because a newer process superseded the owner.
@@ -186,11 +150,21 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Number of live records that are hidden because their owner is down.
+    /// Number of live records that are hidden because their owner is down, or their lease has
+    /// ended.
     pub fn hidden(&self) -> u64 {
-        // A set, because the iterator may return an owner twice.
-        let hidden: BTreeSet<Incarnation> = self.hidden_owners().collect();
-        hidden.into_iter().map(|owner| self.owned(owner)).sum()
+        let of_leases = if self.hides_owners() { self.owners.leases.hidden_values() } else { 0 };
+        self.hidden_processes().values().sum::<u64>() + of_leases as u64
+    }
+
+    /// The hidden processes that have entries, each with their number. Takes time in proportion to
+    /// the origins, in a table that hides.
+    pub fn hidden_processes(&self) -> BTreeMap<Incarnation, u64> {
+        if !self.hides_owners() {
+            return BTreeMap::new();
+        }
+        let counts = self.hidden_owners().map(|owner| (owner, self.owned(owner)));
+        counts.filter(|(_, count)| *count > 0).collect()
     }
 
     /// Takes the superseded owners that have no live records left off the purge list.
@@ -200,6 +174,20 @@ impl<S: Store> Replica<S> {
         self.owners.purged = purged;
     }
 
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide
+    /// if it had `owner_down=hide`. An expired record counts until it is removed.
+    pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
+        let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
+        let absent: BTreeSet<Incarnation> = known.filter(|owner| !up.contains(owner)).collect();
+        let records = |owner: Incarnation| {
+            // A delete outlasts its owner, so hiding does not affect its tombstone.
+            let tombstones = self.tombstones.of(owner).map_or(0, |dots| dots.len());
+            let expired = self.tombstones.expired_of(owner).map_or(0, |dots| dots.len());
+            self.owned(owner).saturating_sub(tombstones - expired)
+        };
+        absent.into_iter().map(records).sum()
+    }
+
     /// Number of live records that belong to `owner`.
     fn owned(&self, owner: Incarnation) -> u64 {
         let written = self.origins.live_count(owner);
@@ -207,8 +195,9 @@ impl<S: Store> Replica<S> {
         written.saturating_add_signed(surplus)
     }
 
+    /// The processes whose records are hidden.
     fn hidden_owners(&self) -> impl Iterator<Item = Incarnation> + '_ {
         let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
-        known.filter(|owner| self.owners.hides(*owner) && LeaseId::of_keeper(*owner).is_none())
+        known.filter(|owner| self.owners.hides(*owner))
     }
 }

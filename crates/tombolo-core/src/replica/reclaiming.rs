@@ -1,6 +1,7 @@
 //! The decision between a record that one node holds and another has reclaimed (rule 18).
 
-use super::{Reclaimed, Replica};
+use super::{LeasePhase, Reclaimed, Replica};
+use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector};
 use crate::entry::{EntryRef, Original};
 use crate::message::SyncEnd;
@@ -52,6 +53,17 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if `entry` of `key` is alive here at `time`, although `by` has reclaimed it.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
+        if let Some(id) = LeaseId::of_entry(entry) {
+            // A lease may time out and be renewed during one sync, so its term does not count.
+            return self.lease(id).is_some_and(|lease| {
+                let awaits_grant = lease.phase == LeasePhase::Incomplete;
+                lease.granted.is_some() || awaits_grant && !matches!(by, Reclaimer::Asker(_))
+            });
+        }
+        // Any other record outside of a collection was reclaimed because its owner seemed gone.
+        if self.allows_leases || self.is_bag || !self.is_of_collection(key) {
+            return !self.hides(entry.owner());
+        }
         if self.store.may_hide_others(key) {
             // Without the winner, a sibling that has lost would count.
             return self.store.hides_members(key, time)
@@ -60,6 +72,12 @@ impl<S: Store> Replica<S> {
         let record = self.store.lifetime_of(key).filter(|_| !self.store.is_cleared(key, entry));
         let showing = record.and_then(|record| self.store.lifetime_showing(&record, entry, time));
         showing.is_some_and(|(lifetime, birth)| by.is_covered(entry, lifetime, birth))
+    }
+
+    fn is_of_collection(&self, key: &[u8]) -> bool {
+        self.store.may_hide_others(key)
+            || self.store.lifetime_of(key).is_some()
+            || self.store.clear_markers().contains(key)
     }
 
     /// Does [`Replica::keeps`] for the event `dot`. Returns `None` if `key` does not hold it.

@@ -7,9 +7,10 @@
 use super::damage;
 use super::removals::Dead;
 use super::survey::{Growth, Survey};
+use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, unite};
 use crate::content::Content;
-use crate::entry::EntryRef;
+use crate::entry::{Entry, EntryRef};
 use crate::message::{Chunk, ChunkKey, SyncEnd};
 use crate::progress::Peers;
 use crate::replica::{Reclaimer, Replica};
@@ -37,6 +38,10 @@ pub(super) struct Join {
     repairs: bool,
     /// `seen` of this table at the request.
     asked: VersionVector,
+    /// [`Replica::lease_reclaims`] at the request.
+    lease_reclaims: u64,
+    /// The reclaimed grants that the response has brought. See [`Join::restore_grants`].
+    grants: Vec<(LeaseId, Entry)>,
     /// The dots that the chunks have named as reclaimed.
     pub(super) reclaimed: Dots,
     /// True if a reclaimed member was sent, and is not alive here.
@@ -76,8 +81,8 @@ enum Piece {
 pub(super) type Ended<'a> = Option<(&'a VersionVector, &'a SyncEnd)>;
 
 impl Join {
-    pub(super) fn new(repairs: bool, asked: VersionVector) -> Join {
-        Join { repairs, asked, ..Join::default() }
+    pub(super) fn new(repairs: bool, asked: VersionVector, lease_reclaims: u64) -> Join {
+        Join { repairs, asked, lease_reclaims, ..Join::default() }
     }
 
     pub(super) fn report(&self) -> SyncReport {
@@ -266,11 +271,48 @@ impl Join {
             self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
                 // That is no progress: making room may reclaim the entry again, for ever.
-                self.has_refused |= !content.restore(&found.key, entry.as_ref(), &self.asked);
+                self.restore(content, &found.key, entry);
             }
             content.merge(&found.key, &dead, Some(entry.as_ref()));
         }
         dead.len() as u64
+    }
+
+    /// Takes back the reclaimed `entry` of `key`, if it is alive.
+    fn restore<S: Store>(&mut self, content: &mut Content<S>, key: &[u8], entry: &Entry) {
+        match LeaseId::of_entry(&entry.as_ref()) {
+            Some(id) if LeaseId::of_grant(key) == Some(id) => self.grants.push((id, entry.clone())),
+            Some(id) => content.restore_lease_entry(id, key, entry.as_ref()),
+            None => self.has_refused |= !content.restore(key, entry.as_ref(), &self.asked),
+        }
+    }
+
+    /// Restores the grants of the leases that are complete again, in the last step of the join.
+    /// The responder has `seen`.
+    ///
+    /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. Had
+    /// the grant come back with its chunk too, a broken sync would leave half of a live lease.
+    pub(super) fn restore_grants<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        seen: &VersionVector,
+        end: &SyncEnd,
+    ) {
+        for (id, grant) in core::mem::take(&mut self.grants) {
+            let replica = content.replica();
+            // The grant may have been deleted, or restored by another sync.
+            if !replica.reclaimed().contains(grant.dot) || !replica.is_term_running(id) {
+                continue;
+            }
+            // The response has every record only if the responder had the grant throughout, and
+            // if the request named all that this node has reclaimed.
+            let had_grant = seen.covers(grant.dot) && !grant.dot.is_in(&end.reclaimed);
+            if had_grant && !replica.may_have_reclaimed_since(id, self.lease_reclaims) {
+                content.restore_lease_entry(id, &id.records()[0], grant.as_ref());
+            } else {
+                self.has_refused = true;
+            }
+        }
     }
 }
 
@@ -316,7 +358,7 @@ mod tests {
     use super::*;
     use crate::conflict::Conflicts;
     use crate::declaration::{Consistency, Declaration, Epochs};
-    use crate::entry::{Entry, Mark};
+    use crate::entry::Mark;
     use crate::feed::Feed;
     use crate::id::Incarnation;
     use crate::{BTreeStore, Stamp};

@@ -1,6 +1,7 @@
 //! The sink of a sync that finds exclusive writes: those that only the other island made. This
 //! island then overrides them (rule 8).
 
+use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::conflict::Resolved;
 use crate::content::Content;
@@ -68,6 +69,11 @@ impl Overriding {
         content: &mut Content<S>,
         found: &ChunkKey,
     ) -> Option<ExclusiveWrite> {
+        // An override keeps only what readers see, so it would delete a grant or a term. These
+        // merge by their own rules.
+        if found.key.starts_with(&LeaseId::RECORDS) {
+            return None;
+        }
         let mut writes = Vec::new();
         for entry in &found.entries {
             if content.replica().origins().refuses(entry.dot) {

@@ -4,8 +4,9 @@ use super::damage::Damage;
 use super::join::{self, Join, SyncReport};
 use super::overriding::{ExclusiveWrite, Overriding};
 use super::preview::{Preview, Previewing};
-use super::removals::Removals;
+use super::removals::{Dead, Removals};
 use super::survey::{MemoryUse, Need, Survey};
+use crate::client_lease::LeaseId;
 use crate::clock::{Dot, Dots, VersionVector, digest_part};
 use crate::content::Content;
 use crate::entry::Entry;
@@ -207,7 +208,9 @@ impl Syncs {
         };
         let seen = replica.origins().seen_vector();
         let sink = match aim {
-            Aim::Join => Sink::Join(Join::new(!damaged.is_empty(), seen.clone())),
+            Aim::Join => {
+                Sink::Join(Join::new(!damaged.is_empty(), seen.clone(), replica.lease_reclaims()))
+            }
             Aim::Fill { .. } => Sink::Fill(Join::default()),
             Aim::Look => Sink::Preview(Previewing::default()),
             Aim::Survey => Sink::Survey(Survey::default()),
@@ -504,8 +507,12 @@ impl Syncs {
             Sink::Override => {
                 if let Some(dead) = removals.step(seen, content.replica(), false) {
                     // A record that is live here and dead at the peer was deleted by the other
-                    // island.
-                    let deleted = dead.into_iter();
+                    // island, unless its lease has only timed out there.
+                    let deleted = dead.into_iter().filter(|Dead { key, dot, .. }| {
+                        let has_timed_out = dot.is_in(&removals.end().reclaimed)
+                            && content.replica().lease_of_event(key, *dot).is_some();
+                        !has_timed_out && !key.starts_with(&LeaseId::RECORDS)
+                    });
                     let exclusive =
                         deleted.map(|dead| ExclusiveWrite { key: dead.key, writes: Vec::new() });
                     return Finished::Exclusive(exclusive.collect());
@@ -562,6 +569,7 @@ impl Syncs {
                 {
                     join.merge_rest(content, Some((seen, end)));
                     join::claim(content, peers, seen, end);
+                    join.restore_grants(content, seen, end);
                 }
                 // This very sync may have removed the lifetime that hid the member.
                 if !join.has_refused {

@@ -4,6 +4,8 @@ mod arrivals;
 mod atomic;
 mod clearing;
 mod conflicts;
+mod hidden_records;
+mod leases;
 mod links;
 mod logged;
 mod snapshot;
@@ -32,6 +34,7 @@ use crate::store::Store;
 use crate::sync::{Responses, Syncs};
 use crate::time::Millis;
 use alloc::sync::Arc;
+use hidden_records::HiddenSweep;
 use upkeep::Upkeep;
 
 /// Limits of a table's work and memory.
@@ -88,6 +91,7 @@ pub struct Table<S> {
     syncs: Syncs,
     responses: Responses,
     upkeep: Upkeep,
+    hidden_sweep: HiddenSweep,
     overruns: Overruns,
     limits: Limits,
     /// The cluster time as last set. That of the replica also follows writes, which may be ahead.
@@ -120,6 +124,7 @@ impl<S: Store> Table<S> {
             syncs: Syncs::default(),
             responses: Responses::default(),
             upkeep: Upkeep::default(),
+            hidden_sweep: HiddenSweep::default(),
             overruns: Overruns::default(),
             // The time of a log is the same on all nodes.
             limits: if is_strict { Limits { max_drift: 0, ..limits } } else { limits },

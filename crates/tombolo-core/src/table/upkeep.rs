@@ -2,7 +2,6 @@
 
 use super::Table;
 use crate::budgets::Budget;
-use crate::client_lease::{Lapse, LeaseId};
 use crate::clock::{Dot, VersionVector};
 use crate::replica::Sweep;
 use crate::store::{Cursor, Store};
@@ -70,8 +69,12 @@ impl<S: Store> Table<S> {
         }
         // Notify watchers before sweeping, so that they learn promptly of records that readers no
         // longer see.
-        self.upkeep.in_round = self.drop_stable(now) == self.limits.step
+        self.upkeep.in_round = self.advance_leases()
+            || self.drop_stable(now) == self.limits.step
             || self.tell_turned()
+            || self.content.replica_mut().store_mut().reindex_step(self.limits.step)
+            || self.free_revoked_leases()
+            || self.free_hidden_records(false)
             || self.free_cleared()
             || self.sweep(time, may_sweep) && self.upkeep.left > 0;
         if !self.upkeep.in_round {
@@ -85,8 +88,10 @@ impl<S: Store> Table<S> {
     }
 
     /// Forgets deletes that are remembered only for an absent node, if they outnumber the keys.
+    /// Also begins to free the hidden records of nodes that are down.
     /// Call this before [`Table::upkeep`] while the node is under memory pressure.
     pub fn relieve_memory_pressure(&mut self) {
+        self.free_hidden_records(true);
         if self.members().iter().any(|member| !self.is_attached(*member)) {
             let keys = self.len();
             self.content.renewals_mut().shrink_to(keys);
@@ -127,7 +132,8 @@ impl<S: Store> Table<S> {
             || !self.content.replica().clear_markers().is_empty()
             || !self.upkeep.given_up.is_empty()
             || self.is_turning()
-            || self.has_leases()
+            || self.needs_lease_upkeep()
+            || self.hidden_sweep.is_pending()
     }
 
     /// Returns true if a value may have expired by `time`, and has not been removed.
@@ -144,9 +150,6 @@ impl<S: Store> Table<S> {
         // Also without an open response, so that the newly reclaimed dots do not pile up.
         self.responses.note_reclaimed(&mut self.content);
         self.age_dots();
-        if self.has_leases() {
-            self.content.tick_leases(&self.all_stable());
-        }
         let records = self.len() + self.tombstones();
         self.upkeep.left = records.div_ceil(ROUNDS).min(LOOKED_AT);
     }
@@ -172,17 +175,6 @@ impl<S: Store> Table<S> {
     /// Returns the writes that every member has (rule 6).
     pub fn all_stable(&self) -> VersionVector {
         self.seen().iter().map(|(origin, _)| (origin, self.stable(origin))).collect()
-    }
-
-    /// Returns true if any record belongs to a client's lease, or did a moment ago.
-    pub fn has_leases(&self) -> bool {
-        self.content.replica().has_leases()
-    }
-
-    /// Returns the next writes for the leases whose term ended more than `max_drift` before `time`.
-    pub fn lapses(&self, time: Millis) -> Vec<(LeaseId, Lapse)> {
-        let ended = Millis(time.0.saturating_sub(self.limits.max_drift));
-        self.content.replica().lapses(ended, &self.all_stable(), self.limits.step)
     }
 
     /// Stops counting the collection of the record `lifetime` as a key if it has expired by `time`,
@@ -284,7 +276,9 @@ impl<S: Store> Table<S> {
     /// Does one step of telling watchers about records whose owners went up or down. Returns false
     /// if there was nothing to do.
     pub fn tell_turned(&mut self) -> bool {
-        self.content.publish_turned(self.limits.chunk_bytes)
+        let super::Limits { step, chunk_bytes, .. } = self.limits;
+        self.content.settle_keys(None, step, chunk_bytes)
+            || self.content.publish_turned(chunk_bytes)
     }
 
     /// Does one step of a sweep: removes values that expired more than `max_drift` ago, and the

@@ -44,14 +44,17 @@ impl<S: Store> Table<S> {
         self.content.replica().visible(key, now)
     }
 
-    /// Returns the size of the largest value that `key` holds, expired ones included. `None` if it
-    /// holds none.
-    pub fn largest_value(&self, key: &[u8]) -> Option<usize> {
-        let mut largest = None;
+    /// Returns the total size of the values that a write of `key` replaces: all siblings, expired
+    /// ones included. A hidden value stays, so it does not count. `None` if there is no such value.
+    pub fn replaced_bytes(&self, key: &[u8]) -> Option<usize> {
+        let replica = self.content.replica();
+        let mut total = None;
         self.store().entries(key, &mut |entry| {
-            largest = largest.max(entry.value.map(<[u8]>::len));
+            if let Some(value) = entry.value.filter(|_| !replica.hides_from_writers(&entry)) {
+                *total.get_or_insert(0) += value.len();
+            }
         });
-        largest
+        total
     }
 
     /// Sequence number of the last write of this process.
@@ -141,6 +144,12 @@ impl<S: Store> Table<S> {
         self.content.replica().hidden()
     }
 
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide
+    /// if it had `owner_down=hide`.
+    pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
+        self.content.replica().records_of_absent_owners(up)
+    }
+
     /// The owner of a copy of `entry`, when the value is written again unchanged: its present
     /// owner, if that owner's records are visible. `None` stands for this process.
     pub fn owner_of_copy(&self, entry: &Entry) -> Option<Incarnation> {
@@ -207,7 +216,7 @@ impl<S: Store> Table<S> {
 
     /// Returns true if changes of records whose owners went up or down are still to be published.
     pub fn is_turning(&self) -> bool {
-        self.content.feed().is_turning()
+        self.content.feed().is_turning() || self.content.replica().has_unsettled_keys()
     }
     /// Hides the records of all owners that are not in `up`, in a table with `owner_down=hide`.
     /// `None` hides none. Hidden records stay in the table, and show again as soon as their owner

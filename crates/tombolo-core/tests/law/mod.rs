@@ -3,6 +3,7 @@
 mod algebra;
 mod feed;
 mod islands;
+mod leases;
 mod ledger;
 mod merges;
 mod ops;

@@ -99,7 +99,7 @@ fn a_member_of_two_leases_is_told_to_leave_with_the_second() {
 }
 
 #[apply(simulated)]
-fn many_records_are_counted_once_while_an_ended_lease_cannot_be_removed() {
+fn many_records_are_counted_once_while_a_member_is_absent() {
     let (servers, [mut client, _]) = declared(HIDES);
     cut(&servers);
     let pairs: Vec<_> = (0..5_000).map(|key| format!("{key} v")).collect();
@@ -173,6 +173,7 @@ fn a_lease_belongs_to_its_user_and_gives_no_rights() {
         (format!("tombolo with {theirs} set ada:1 v"), "NOLEASE"),
         (format!("tombolo with {own} set bob:1 v"), "NOPERM"),
         (format!("tombolo with {own} mset ada:2 v bob:1 v"), "NOPERM"),
+        (format!("tombolo with {own} del ada:2 bob:1"), "NOPERM"),
         (format!("tombolo with {own} append ada:1 v"), "NOPERM"),
         (format!("tombolo with {own} lpush ada:1 v"), "only these commands"),
         (format!("tombolo with {own} set ada:1"), "wrong number"),
@@ -212,18 +213,109 @@ fn each_lease_has_its_copy_of_a_member_in_a_transaction_too() {
         ("A;multi;del k;B;exec", 0),
         ("A;multi;del k;B;expire k 100;exec", 0),
         ("multi;A;srem k m;B;exec", 0),
+        ("A;B;a", 0),
+        ("multi;A;B;a;exec", 0),
+        ("A;multi;a;A;B;exec", 1),
+        ("A;B;multi;a;expire k 100;exec", 0),
+        ("A;expire k 100;B;b;B", 1),
     ];
     for (lines, left) in cases {
         let [first, second] = [(); 2].map(|()| grant(&mut client, 600_000));
         for line in lines.split(';') {
-            let id = [("A", &first), ("B", &second)].into_iter().find(|it| it.0 == line);
-            let add = id.map(|(_, id)| format!("tombolo with {id} sadd k m"));
-            assert!(client.call(add.as_deref().unwrap_or(line)).get("error").is_none());
+            let line = match line {
+                "A" => format!("tombolo with {first} sadd k m"),
+                "B" => format!("tombolo with {second} sadd k m"),
+                "a" => format!("tombolo with {first} srem k m"),
+                "b" => format!("tombolo with {second} srem k m"),
+                other => other.to_owned(),
+            };
+            assert!(client.call(&line).get("error").is_none());
         }
+        assert_eq!([client.call("scard k"), other.call("scard k")], [1; 2], "{lines}");
         client.ask(&format!("tombolo lease revoke {second}"), ":1|");
         assert_eq!([client.call("scard k"), other.call("scard k")], [left; 2], "{lines}");
         assert_eq!(client.call("ttl k").as_i64() > Some(0), left == 1 && lines.contains("expire"));
         client.ask(&format!("tombolo lease revoke {first}"), ":1|");
+    }
+}
+
+#[apply(simulated)]
+fn a_lease_withdraws_only_its_own_copy_and_the_last_one_sends_the_event() {
+    for remove in ["srem lobby ada", "del hall lobby", "unlink lobby"] {
+        let (servers, [mut one, mut two]) = declared(&format!("{ROOMS} index 4"));
+        let [first, second] = [&mut one, &mut two].map(|client| grant(client, 600_000));
+        one.ask(&format!("tombolo with {first} sadd lobby ada"), ":1|");
+        two.ask(&format!("tombolo with {second} sadd lobby ada"), ":0|");
+        one.ask("config set notify-keyspace-events KA", "+OK|");
+        let mut subscribers = servers.each_ref().map(Server::connect);
+        subscribers.iter_mut().for_each(|it| _ = it.call("psubscribe __keyspace@*"));
+        one.ask(&format!("tombolo with {first} {remove}"), ":1|");
+        one.ask(&format!("tombolo with {first} {remove}"), ":0|");
+        for client in [&mut one, &mut two] {
+            assert_eq!(client.call("smembers lobby"), json!(["ada"]), "{remove}");
+        }
+        one.ask("sadd marker m", ":1|");
+        // A lease works on any node.
+        one.ask(&format!("tombolo with {second} {remove}"), ":1|");
+        two.ask("exists lobby", ":0|");
+        for subscriber in &mut subscribers {
+            let events = [(); 3].map(|()| subscriber.reply()[3].clone());
+            assert_eq!(events, ["sadd", "srem", "del"], "{remove}");
+        }
+        // What is left is the marker, and a grant and a term for each lease.
+        assert_eq!(servers.each_ref().map(stored), [5; 2], "{remove}");
+    }
+}
+
+#[apply(simulated)]
+fn a_withdrawal_during_a_partition_spares_the_copies_of_other_owners() {
+    let (servers, [mut one, mut two]) = declared(ROOMS);
+    let [first, second] = [&mut one, &mut two].map(|client| grant(client, 600_000));
+    one.ask(&format!("tombolo with {first} sadd lobby ada bob eve max"), ":4|");
+    two.ask(&format!("tombolo with {second} sadd lobby ada bob"), ":0|");
+    two.ask("sadd lobby max", ":0|");
+    cut(&servers);
+    one.ask(&format!("tombolo with {first} del lobby"), ":1|");
+    two.ask(&format!("tombolo with {second} srem lobby bob eve"), ":1|");
+    assert_eq!(one.call("smembers lobby"), json!(["ada", "bob", "max"]));
+    heal(&servers);
+    for client in [&mut one, &mut two] {
+        shows(client, "smembers lobby", json!(["ada", "max"]));
+    }
+}
+
+#[apply(simulated)]
+fn a_script_withdraws_only_the_copy_of_its_lease() {
+    let (_servers, [mut one, mut two]) = declared(ROOMS);
+    let [first, second] = [(); 2].map(|()| grant(&mut one, 600_000));
+    let script = "local function with(id, name) \
+        redis.call('tombolo', 'with', id, name, KEYS[1], 'm') end \
+        with(ARGV[1], 'sadd') with(ARGV[2], 'sadd') with(ARGV[2], 'srem') \
+        return redis.call('scard', KEYS[1])";
+    for (client, key) in [(&mut one, "a"), (&mut two, "b")] {
+        client.ask(&format!("eval \"{script}\" 1 {key} {first} {second}"), ":1|");
+    }
+    one.ask(&format!("tombolo lease revoke {second}"), ":1|");
+    one.ask("exists a b", ":2|");
+    one.ask(&format!("tombolo lease revoke {first}"), ":1|");
+    two.ask("exists a b", ":0|");
+}
+
+#[apply(simulated)]
+fn a_delete_with_a_lease_leaves_the_strings_of_other_owners() {
+    for consistency in ["eventual", "ordered"] {
+        let (_servers, [mut one, mut two]) =
+            declared(&format!("{HIDES} consistency {consistency}"));
+        let [old, new] = [&mut one, &mut two].map(|client| grant(client, 600_000));
+        two.ask(&format!("tombolo with {old} mset moved 1 own 1"), "+OK|");
+        two.ask(&format!("tombolo with {new} set moved 2"), "+OK|");
+        two.ask("set plain 3", "+OK|");
+        two.ask(&format!("tombolo with {old} del moved own plain missing"), ":1|");
+        assert_eq!(one.call("mget moved own plain"), json!(["2", null, "3"]));
+        let keys = one.call(&format!("command getkeys tombolo with {old} del a b c"));
+        assert_eq!(keys, json!(["a", "b", "c"]));
+        let keys = one.call(&format!("command getkeys tombolo with {old} mset a 1 b 2"));
+        assert_eq!(keys, json!(["a", "b"]));
     }
 }
 

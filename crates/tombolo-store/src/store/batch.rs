@@ -1,7 +1,7 @@
 //! Batches: changes that readers see all at once.
 
 use super::ConcurrentStore;
-use crate::collections::{self, Changed, Cleared, Parts, Slot, Standing, Stored};
+use crate::collections::{self, BagIndex, Changed, Cleared, Parts, Slot, Standing, Stored};
 use crate::map::UNWALKED_BITS;
 use crate::record::{Gone, Rare, Record};
 use crate::walk;
@@ -11,7 +11,7 @@ use std::mem;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::{Cursor, EntryRef};
+use tombolo_core::{Cursor, EntryRef, VisibleOwners};
 use tombolo_data::encoding::{Bytes, PartKey, Role};
 
 /// Number of changes of large collections beyond which readers do not wait for them. The changes
@@ -41,6 +41,10 @@ pub(super) struct Batch {
     deferred: ByKey<(usize, Option<Record>)>,
     /// The records of collections that may have to leave the ordered index.
     pub(super) unlisted: Vec<Box<[u8]>>,
+    /// The future visible owners, if the batch changes them.
+    pub(super) owners: Option<Option<Arc<VisibleOwners>>>,
+    /// The future value of `Records::hidden_keys`, if the batch changes it.
+    pub(super) hidden_keys: Option<usize>,
 }
 
 /// A collection that a batch changes.
@@ -193,7 +197,9 @@ impl ConcurrentStore {
         let mut batch = mem::take(&mut self.batch);
         self.complete_drafts(&mut batch);
         let is_public = |draft: &Draft| draft.is_public;
-        if batch.strings.is_empty() && batch.drafts.len() == 1 && !is_public(&batch.drafts[0]) {
+        let has_one_change =
+            batch.strings.is_empty() && batch.drafts.len() == 1 && batch.owners.is_none();
+        if has_one_change && !is_public(&batch.drafts[0]) && self.records.bag.is_none() {
             // Replacing a single record is atomic by itself.
             let (key, Draft { record, .. }) = batch.drafts.pop().expect("there is one");
             self.records.count_change(false);
@@ -202,6 +208,9 @@ impl ConcurrentStore {
             self.records.count_change(false);
         } else {
             self.publish(&mut batch);
+        }
+        if let Some(count) = batch.hidden_keys.take() {
+            self.records.hidden_keys.store(count, Ordering::Relaxed);
         }
         mem::take(&mut batch.unlisted).iter().for_each(|key| self.unlist(key));
         batch.clear();
@@ -245,16 +254,27 @@ impl ConcurrentStore {
             self.put_collection(key, |before| pending(key, before, draft.record.take()));
         }
         let mut cleared = mem::take(&mut self.cleared);
+        let owners = batch.owners.take();
+        let bag = self.records.bag.as_ref().map(BagIndex::lock_for_change);
         // Readers of the large collections wait for their locks until after the commit.
         let changed = batch.apply(true, &mut cleared, |changed| {
             for (number, Changed { standings, .. }) in changed {
                 self.count(batch.drafts.get_index(*number).expect("it is a draft").0, *standings);
             }
             self.records.commits.fetch_add(1, Ordering::Release);
+            if let Some(owners) = owners {
+                self.records.lens.show_owners(owners);
+            }
             // This one atomic store makes all other changes of the batch visible at once.
             committed.inspect(|committed| committed.store(true, Ordering::Release));
             self.records.commits.fetch_add(1, Ordering::Release);
         });
+        // The lock is released before a replaced index is freed.
+        drop(
+            bag.and_then(|mut bag| {
+                mem::take(&mut self.bag_changes).apply(&mut bag, &*self.records)
+            }),
+        );
         self.cleared = cleared;
         for key in batch.strings.keys() {
             self.change(key, |record| record.and_then(Record::settled));

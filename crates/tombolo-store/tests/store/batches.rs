@@ -2,7 +2,7 @@
 
 use crate::common::{NOW, Writer, beside, read};
 use std::ops::{Bound, ControlFlow};
-use tombolo_core::Store;
+use tombolo_core::{Store, VisibleOwners};
 use tombolo_store::{Order, Reader};
 
 const KEYS: [&[u8]; 5] = [b"a", b"b", b"c", b"a key that is too long to lie in the entry", b"z"];
@@ -24,6 +24,19 @@ fn in_order(reader: &Reader) -> Vec<Vec<u8>> {
         },
     );
     keys
+}
+
+#[test]
+fn the_visible_owners_change_with_the_commit() {
+    let (mut writer, reader) = Writer::open(Order::Ordered);
+    writer.put(b"a", b"old");
+    let version = tombolo_data::Records::version(&reader);
+    writer.store.begin();
+    writer.store.show_owners(Some(&VisibleOwners::default()), &[]);
+    assert!(read(&reader, b"a").is_some());
+    writer.store.commit();
+    assert!(read(&reader, b"a").is_none());
+    assert_ne!(tombolo_data::Records::version(&reader), version);
 }
 
 #[test]

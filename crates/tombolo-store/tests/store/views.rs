@@ -1,12 +1,11 @@
 //! Views of siblings, and hidden owners.
 
-use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tombolo_core::{
-    Consistency, Declaration, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store,
+    Consistency, Declaration, Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store, VisibleOwners,
 };
 use tombolo_data::{Rules, Start, Transaction};
 use tombolo_store::{ConcurrentStore, Newest, Order, Reader, Records, Shown, View};
@@ -173,7 +172,7 @@ fn any_key_skips_keys_that_the_view_hides() {
     }
 }
 
-fn up(owners: &[u64]) -> Option<BTreeSet<Incarnation>> {
+fn up(owners: &[u64]) -> Option<VisibleOwners> {
     Some(owners.iter().copied().map(Incarnation).collect())
 }
 
@@ -188,7 +187,7 @@ fn entries_of_hidden_owners_disappear_and_return_at_once() {
         (up(&[2, 3]), None),
         (None, Some(b"one")),
     ] {
-        store.show_owners(owners.as_ref());
+        store.show_owners(owners.as_ref(), &[]);
         assert_shown(&reader, shown);
         assert_eq!(reader.siblings(b"a", NOW).len(), usize::from(shown.is_some()));
     }
@@ -202,12 +201,12 @@ fn a_view_is_not_called_for_siblings_of_hidden_owners() {
     for origin in 1..=3u8 {
         add(&mut store, b"a", event(origin.into(), origin.into(), Some(&[origin])));
     }
-    store.show_owners(up(&[3]).as_ref());
+    store.show_owners(up(&[3]).as_ref(), &[]);
     assert_shown(&reader, Some(&[3]));
     assert_eq!(view.calls.load(Ordering::Relaxed), 0);
-    store.show_owners(up(&[2, 3]).as_ref());
+    store.show_owners(up(&[2, 3]).as_ref(), &[]);
     assert_shown(&reader, Some(&[2]));
-    store.show_owners(None);
+    store.show_owners(None, &[]);
     assert_shown(&reader, Some(&[1]));
 }
 
@@ -221,7 +220,7 @@ fn views_and_owners_change_beside_a_reader() {
             for round in 0..5_000 {
                 reader.set_view(Always::new(Shown::Sibling(round % 2)));
                 let owners = up(&[1, 2][..1 + round % 2]).filter(|_| round % 3 != 0);
-                store.show_owners(owners.as_ref());
+                store.show_owners(owners.as_ref(), &[]);
             }
         });
         for _ in 0..20_000 {

@@ -9,8 +9,7 @@
 //! of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
 //! up with every responsive peer, whatever the other tables do.
 //!
-//! The deferral ends earlier if clients would suffer from it: if memory is full, because expired
-//! keys are not freed meanwhile, and if the node leads a table with leases, which it has to end.
+//! The deferral ends earlier if memory is full, because expired keys are not freed meanwhile.
 
 use crate::clock::{millis, steady};
 use crate::engine::Engine;
@@ -110,10 +109,9 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
     is_any_awaited
 }
 
-/// Returns false if a longer deferral would keep memory or locks from clients.
+/// Returns false if a longer deferral would keep memory from clients.
 fn may_wait(table: &RawTable) -> bool {
-    let ends_leases = table.access().leads() && table.peek(|machine| machine.has_leases());
-    !ends_leases && table.pressure() < Pressure::Full
+    table.pressure() < Pressure::Full
 }
 
 /// Returns true if the peer has answered a ping that was sent on the data lane after `woken`.

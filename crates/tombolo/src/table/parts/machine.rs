@@ -177,7 +177,7 @@ impl Machine {
     /// Lists the table for the next upkeep of collections, if it has any, or leases of clients.
     #[inline]
     pub(in crate::table) fn list_collections(&self) {
-        if !self.records.collections().is_empty() || self.table.has_leases() {
+        if !self.records.collections().is_empty() || self.table.needs_lease_upkeep() {
             self.collected.enter();
         }
     }

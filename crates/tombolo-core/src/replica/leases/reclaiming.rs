@@ -1,0 +1,343 @@
+//! Frees the entries of leases that have ended, without a write and without waiting for a member.
+//!
+//! Node A cannot tell a dead node B from one that is cut off and still gets the renewals. If A
+//! deleted a lease that has timed out, the heal would end that lease on B too. If A waited for B,
+//! ended leases would fill A's memory. So A *reclaims* the entries, like those of an expired
+//! collection: their dots are neither live nor dead, and a sync can bring them back.
+//!
+//! 1. **Revoked leases go at once.** If the grant's dot is dead, each node removes the other
+//!    entries as dead.
+//! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after its term.
+//!    Without its grant the lease is neither shown nor renewed, whatever term arrives.
+//! 3. **Records that only this side has wait.** An unstable record waits for a grace period, in
+//!    case a partition is not noticed yet. After that it waits only if the lease is *exposed*: it
+//!    was granted before the last contact with a member that is absent. Memory pressure ends both
+//!    waits.
+//! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/join.rs`.
+//! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was short
+//!    or the member was forgotten, the process that wrote the record notes its dot. If the lease
+//!    returns without that record, the process revokes the lease. The client gets `NOLEASE`, and
+//!    writes its records again.
+//!
+//! Invariant: a replica reclaims no entry of a lease while it has the lease's grant.
+
+use super::{LeasePhase, LeaseState};
+use crate::client_lease::LeaseId;
+use crate::clock::{Dot, DotSet, VersionVector};
+use crate::id::Incarnation;
+use crate::replica::Replica;
+use crate::store::Store;
+use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+
+/// Number of leases that may have a note of reclaimed records. A note takes about 128 bytes.
+const MAX_NOTES: usize = 16_384;
+
+/// Milliseconds for which notes are kept after the last member has returned.
+const NOTE_RETENTION: u64 = 60_000;
+
+/// Entries of a lease, each as its key and its dot.
+pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
+
+/// A process that is no longer a member, but may be running on another side of a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ForgottenMember {
+    /// The process knows no lease that was granted after this time.
+    pub since: Millis,
+    /// The process has the writes of this process up to this sequence number.
+    pub confirmed: u64,
+}
+
+/// The progress of reclaiming, and the members that it has to consider.
+#[derive(Default, Debug)]
+pub(super) struct LeaseReclaiming {
+    /// No absent member knows a lease that was granted after this time.
+    absent_since: Option<Millis>,
+    /// The stable writes. Empty if no member is absent.
+    stable: VersionVector,
+    /// Number of the changes of `absent_since` and `stable`. Each makes all waiting leases due.
+    generation: u64,
+    forgotten: Vec<ForgottenMember>,
+    /// The last time at which a member was absent or forgotten.
+    last_absence: Millis,
+    /// The lease whose records are being visited, and the next key.
+    pass: Option<(LeaseId, Box<[u8]>)>,
+    /// Number of the entries of leases that were reclaimed so far.
+    reclaims: u64,
+    /// The highest `last_reclaim` of the leases that the index has dropped.
+    pub(super) forgotten_reclaims: u64,
+    /// The writes of this process that were reclaimed although another side may lack them.
+    notes: BTreeMap<LeaseId, DotSet>,
+    /// The leases with a note that have become live again, with the times of their return.
+    returned: VecDeque<(Millis, LeaseId)>,
+    /// Number of the records that may be lost, and that were not counted as an overrun yet.
+    given_up: u64,
+}
+
+impl LeaseReclaiming {
+    pub(super) fn cancel_pass(&mut self, id: LeaseId) {
+        self.pass.take_if(|(visited, _)| *visited == id);
+    }
+
+    pub(super) fn note_return(&mut self, id: LeaseId, now: Millis) {
+        if self.notes.contains_key(&id) {
+            self.returned.push_back((now, id));
+        }
+    }
+
+    pub(super) fn has_notes(&self) -> bool {
+        !self.notes.is_empty()
+    }
+}
+
+impl LeaseState {
+    /// Returns true if a node may know the lease whose last contact with this node was at `since`.
+    fn is_exposed(&self, since: Millis) -> bool {
+        self.grant.is_none_or(|(_, granted_at)| granted_at <= since)
+    }
+}
+
+/// Choosing the next lease, and visiting its entries.
+impl<S: Store> Replica<S> {
+    /// See [`Table::set_absent_members`](crate::Table::set_absent_members). `stable` is empty if no
+    /// member is absent.
+    pub fn set_absent_members(
+        &mut self,
+        absent_since: Option<Millis>,
+        stable: VersionVector,
+        forgotten: Vec<ForgottenMember>,
+    ) {
+        let reclaiming = &mut self.owners.leases.reclaiming;
+        if reclaiming.absent_since != absent_since || reclaiming.stable != stable {
+            reclaiming.generation += 1;
+            reclaiming.pass = None;
+        }
+        if absent_since.is_some() || !forgotten.is_empty() {
+            reclaiming.last_absence = self.time;
+        } else if self.time.since(reclaiming.last_absence) > NOTE_RETENTION {
+            reclaiming.notes.retain(|id, _| reclaiming.returned.iter().any(|it| it.1 == *id));
+        }
+        reclaiming.absent_since = absent_since;
+        reclaiming.stable = stable;
+        reclaiming.forgotten = forgotten;
+    }
+
+    /// Returns a lease that is revoked, and still has entries.
+    pub fn next_revoked_lease(&self) -> Option<LeaseId> {
+        self.owners.leases.first_due(LeasePhase::Revoked, u64::MAX)
+    }
+
+    /// Returns a lease whose term ended at least `max_drift` ago, and that still has its grant.
+    pub fn next_timed_out_lease(&self, max_drift: u64) -> Option<LeaseId> {
+        let ended = self.lease_time().0.checked_sub(max_drift)?;
+        self.owners.leases.first_due(LeasePhase::TimedOut, ended)
+    }
+
+    /// Returns a lease that has lacked its grant or its term for `max_drift`.
+    pub fn next_incomplete_lease(&self, max_drift: u64) -> Option<LeaseId> {
+        let arrived = self.expiry_time().0.checked_sub(max_drift)?;
+        self.owners.leases.first_due(LeasePhase::Incomplete, arrived)
+    }
+
+    /// Returns a lease without a grant whose records are due for a pass. If memory `is_short`, all
+    /// such leases are due.
+    pub fn next_lease_to_free(&self, is_short: bool) -> Option<LeaseId> {
+        let index = &self.owners.leases;
+        let unless_short = |last: Option<u64>| if is_short { Some(u64::MAX) } else { last };
+        let time = unless_short(Some(self.expiry_time().0));
+        let generation = unless_short(index.reclaiming.generation.checked_sub(1));
+        let visited = index.reclaiming.pass.as_ref().map(|(id, _)| *id);
+        visited
+            .or_else(|| index.first_due(LeasePhase::Freeing, time?))
+            .or_else(|| index.first_due(LeasePhase::Waiting, generation?))
+    }
+
+    /// Returns true if the peers should be asked for the grant of an incomplete lease: somebody is
+    /// renewing the lease, and this node may have reclaimed the grant. The lease then waits again.
+    pub fn begin_asking_for_grant(&mut self, id: LeaseId) -> bool {
+        let may_be_reclaimed = self.is_term_running(id) && !self.reclaimed.is_empty();
+        let now = self.expiry_time();
+        let index = &mut self.owners.leases;
+        let Some(state) = index.leases.get_mut(&id) else { return false };
+        let asks = may_be_reclaimed && !core::mem::replace(&mut state.has_asked, true);
+        if asks {
+            index.move_to(id, LeasePhase::Incomplete, now.0);
+        }
+        asks
+    }
+
+    /// Begins to free a lease that is not live. Its unstable records wait for `grace` milliseconds.
+    /// The caller must reclaim the [grant and the term](Replica::lease_bookkeeping) at once.
+    pub fn begin_freeing_lease(&mut self, id: LeaseId, grace: u64) {
+        let grace_end = self.expiry_time().plus(grace);
+        let index = &mut self.owners.leases;
+        index.leases.entry(id).and_modify(|state| state.grace_end = grace_end);
+        let has_turned = index.move_to(id, LeasePhase::Freeing, 0);
+        debug_assert!(!has_turned, "a live lease is not freed");
+    }
+
+    /// Returns the stored grants of a lease, and then its terms.
+    pub fn lease_bookkeeping(&self, id: LeaseId) -> LeaseEntries {
+        let mut found = LeaseEntries::new();
+        id.records().iter().for_each(|key| self.find_values(key, id.keeper(), &mut found));
+        found
+    }
+
+    /// Returns the records under the next `most` keys of a lease, and the key that follows. The
+    /// keys continue the present pass, if that concerns the lease.
+    pub fn lease_records(&self, id: LeaseId, most: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
+        let index = &self.owners.leases;
+        let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
+        let mut keys = index.keys_of(id, pass.map_or_else(Box::default, |(_, key)| key.clone()));
+        let mut found = LeaseEntries::new();
+        keys.by_ref().take(most).for_each(|key| self.find_values(key, id.owner(), &mut found));
+        (found, keys.next().map(Box::from))
+    }
+
+    fn find_values(&self, key: &[u8], owner: Incarnation, found: &mut LeaseEntries) {
+        self.store.entries(key, &mut |entry| {
+            if entry.value.is_some() && entry.owner() == owner {
+                found.push((key.into(), entry.dot));
+            }
+        });
+    }
+
+    /// Returns true if the unstable records of a lease have to wait, unless memory is short.
+    pub fn do_unstable_records_wait(&self, id: LeaseId) -> bool {
+        let is_in_grace = |state: &LeaseState| self.expiry_time() < state.grace_end;
+        self.owners.leases.leases.get(&id).is_some_and(is_in_grace) || self.is_exposed(id)
+    }
+
+    /// Returns true if an absent member may know the lease.
+    fn is_exposed(&self, id: LeaseId) -> bool {
+        let index = &self.owners.leases;
+        let found = index.leases.get(&id).zip(index.reclaiming.absent_since);
+        found.is_some_and(|(state, since)| state.is_exposed(since))
+    }
+
+    /// Notes that the pass over a lease continues at the key `next`, or is over.
+    pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
+        let is_exposed = self.is_exposed(id);
+        let index = &mut self.owners.leases;
+        let is_left =
+            |it: &&LeaseState| matches!(it.phase, LeasePhase::Freeing | LeasePhase::Waiting);
+        let Some(state) = index.leases.get(&id).filter(is_left) else { return };
+        let (phase, order) = match is_exposed {
+            true => (LeasePhase::Waiting, index.reclaiming.generation),
+            false => (LeasePhase::Freeing, state.grace_end.0),
+        };
+        index.reclaiming.pass = next.map(|key| (id, key));
+        if index.reclaiming.pass.is_none() {
+            index.move_to(id, phase, order);
+        }
+    }
+
+    /// Drops at most `most` leases that have had no entry for `retention` milliseconds. Returns
+    /// true if more may be due.
+    pub fn forget_freed_leases(&mut self, retention: u64, most: usize) -> bool {
+        let now = self.expiry_time().0;
+        let index = &mut self.owners.leases;
+        // The distance counts in both directions, because the clock may have been set back.
+        let is_due = |(freed_at, _): &(u64, LeaseId)| now.abs_diff(*freed_at) >= retention;
+        let due: Vec<_> = index.queue(LeasePhase::Freed).take_while(is_due).take(most).collect();
+        for &(freed_at, id) in &due {
+            index.queues.remove(&(LeasePhase::Freed, freed_at, id));
+            let last = index.leases.remove(&id).map_or(0, |state| state.last_reclaim);
+            index.reclaiming.forgotten_reclaims = index.reclaiming.forgotten_reclaims.max(last);
+        }
+        due.len() == most
+    }
+}
+
+/// Reclaiming and restoring single entries.
+impl<S: Store> Replica<S> {
+    /// Returns true if the grant of a lease is known to be dead, so that the lease cannot return.
+    pub fn is_lease_revoked(&self, id: LeaseId) -> bool {
+        let grant = self.owners.leases.leases.get(&id).and_then(|state| state.grant);
+        grant.is_some_and(|(dot, _)| !self.origins.is_live(dot) && !self.reclaimed.contains(dot))
+    }
+
+    /// Returns true if the stored term of a lease is not over, with or without the grant.
+    pub fn is_term_running(&self, id: LeaseId) -> bool {
+        self.owners.leases.leases.get(&id).is_some_and(|state| self.lease_time() < state.until)
+    }
+
+    /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.
+    pub fn lease_of_event(&self, key: &[u8], dot: Dot) -> Option<LeaseId> {
+        let mut lease = None;
+        if self.has_leases() {
+            self.store.entries(key, &mut |entry| {
+                lease = lease.or(LeaseId::of_entry(&entry).filter(|_| entry.dot == dot));
+            });
+        }
+        lease
+    }
+
+    /// Notes that the entry `dot` of a lease is about to be reclaimed.
+    pub fn note_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
+        let index = &mut self.owners.leases;
+        let reclaiming = &mut index.reclaiming;
+        let Some(state) = index.leases.get_mut(&id) else { return };
+        let is_record = !key.starts_with(&LeaseId::RECORDS);
+        debug_assert!(!is_record || state.granted.is_none(), "the grant is reclaimed first");
+        reclaiming.reclaims += 1;
+        state.last_reclaim = reclaiming.reclaims;
+        let is_exposed = reclaiming.absent_since.is_some_and(|since| state.is_exposed(since));
+        let mut forgotten = reclaiming.forgotten.iter().filter(|it| state.is_exposed(it.since));
+        if is_exposed || forgotten.clone().next().is_some() {
+            // The dot must not die of age while the other side may renew the lease.
+            self.reclaimed.disturb();
+        }
+        let absent_lacks = is_record && is_exposed && !reclaiming.stable.covers(dot);
+        reclaiming.given_up += u64::from(absent_lacks);
+        let may_be_lost = absent_lacks || is_record && forgotten.any(|it| dot.seq > it.confirmed);
+        if !may_be_lost || dot.origin != self.me {
+            return;
+        }
+        if reclaiming.notes.len() < MAX_NOTES || reclaiming.notes.contains_key(&id) {
+            reclaiming.notes.entry(id).or_default().insert(dot.seq);
+        } else {
+            reclaiming.given_up += u64::from(!absent_lacks);
+        }
+    }
+
+    /// Number of the entries of leases that this process has reclaimed.
+    pub fn lease_reclaims(&self) -> u64 {
+        self.owners.leases.reclaiming.reclaims
+    }
+
+    /// Returns false if no entry of a lease was reclaimed since [`Replica::lease_reclaims`]
+    /// returned `reclaims`.
+    pub fn may_have_reclaimed_since(&self, id: LeaseId, reclaims: u64) -> bool {
+        self.owners.leases.leases.get(&id).is_none_or(|state| state.last_reclaim > reclaims)
+    }
+
+    /// Returns the next live lease that returned at least `grace` milliseconds ago without a record
+    /// that this process wrote. Call this only while no sync is due.
+    pub fn take_lease_with_lost_record(&mut self, grace: u64) -> Option<LeaseId> {
+        let now = self.expiry_time();
+        let index = &mut self.owners.leases;
+        let reclaiming = &mut index.reclaiming;
+        loop {
+            reclaiming.returned.front().filter(|(at, _)| now.0.abs_diff(at.0) >= grace)?;
+            let (_, id) = reclaiming.returned.pop_front()?;
+            // A lease that has timed out again keeps its note for its next return.
+            if !index.visible.contains(id.owner()) {
+                continue;
+            }
+            let noted = reclaiming.notes.remove(&id).unwrap_or_default();
+            if noted.iter().any(|seq| self.reclaimed.contains(Dot { origin: self.me, seq })) {
+                reclaiming.given_up += 1;
+                return Some(id);
+            }
+        }
+    }
+
+    /// Returns the number of records that were reclaimed since the last call although they may
+    /// exist nowhere else, and of the leases that had to end for that reason.
+    pub fn take_given_up_records(&mut self) -> u64 {
+        core::mem::take(&mut self.owners.leases.reclaiming.given_up)
+    }
+}

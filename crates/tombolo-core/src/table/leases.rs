@@ -1,0 +1,191 @@
+//! The client leases of a table: queries for operators, and the steps that end and free leases.
+//!
+//! [`Table::upkeep`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
+//! lease that has timed out depends on the members that are absent, so the table's writer drives
+//! it: it calls [`Table::set_absent_members`] once a second, and [`Table::free_leases`] until that
+//! returns false. `replica/leases/reclaiming.rs` explains the rules.
+
+use super::Table;
+use crate::budgets::Budget;
+use crate::client_lease::LeaseId;
+use crate::replica::{ForgottenMember, LeaseInfo};
+use crate::store::Store;
+use crate::time::Millis;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// The time within which a node notices that a member is absent, as a multiple of `max_drift`.
+const GRACE_FACTOR: u64 = 4;
+
+impl<S: Store> Table<S> {
+    /// Returns true if the table stores a record, a grant or a term of any lease.
+    pub fn has_leases(&self) -> bool {
+        self.content.replica().has_leases()
+    }
+
+    /// Returns true while the table needs regular calls of [`Table::free_leases`].
+    pub fn needs_lease_upkeep(&self) -> bool {
+        self.content.replica().remembers_leases()
+    }
+
+    /// Returns the state of a lease, if this node knows the lease.
+    pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
+        self.content.replica().lease(id)
+    }
+
+    /// Returns the first `most` leases whose ids follow `after`, in any phase.
+    pub fn leases(&self, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases(after, most)
+    }
+
+    /// Does the same for the leases of `user` that have their grant, live or not.
+    pub fn leases_of(&self, user: u64, after: Option<LeaseId>, most: usize) -> Vec<LeaseInfo> {
+        self.content.replica().leases_of(user, after, most)
+    }
+
+    /// Returns the first `most` users that follow `after` and have a grant, in ascending order.
+    pub fn lease_users(&self, after: Option<u64>, most: usize) -> Vec<u64> {
+        self.content.replica().lease_users(after, most)
+    }
+
+    /// Computes the index of leases again from all records, for tests and simulators.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first difference between the index and the records.
+    pub fn check_leases(&self) -> Result<(), String> {
+        self.content.replica().check_leases()
+    }
+
+    /// Tells the table which nodes may be renewing leases on another side of a partition. If
+    /// members are absent, they know no lease that was granted after `absent_since`.
+    pub fn set_absent_members(
+        &mut self,
+        absent_since: Option<Millis>,
+        forgotten: Vec<ForgottenMember>,
+    ) {
+        let stable = absent_since.map(|_| self.all_stable()).unwrap_or_default();
+        self.content.replica_mut().set_absent_members(absent_since, stable, forgotten);
+    }
+
+    /// Frees about [`Limits::step`](super::Limits::step) entries of leases that have ended by
+    /// `time`. Writes nothing. Returns false if there was nothing to do.
+    ///
+    /// If memory `is_short`, no record waits for a member, and no lease for the end of a sync.
+    pub fn free_leases(&mut self, time: Millis, is_short: bool) -> bool {
+        if self.paused || !self.has_leases() {
+            return false;
+        }
+        self.set_wall(time);
+        if self.free_revoked_leases() {
+            return true;
+        }
+        // A lease that seems to have timed out may have a renewal in the missing writes.
+        if self.defers_expiries() || !is_short && self.progress().next().is_some() {
+            return false;
+        }
+        let mut work = 0;
+        while work < self.limits.step
+            && let Some(entries) = self.visit_next_lease(is_short, self.limits.step - work)
+        {
+            work += entries.max(1);
+        }
+        self.count_given_up_records();
+        work > 0
+    }
+
+    /// Returns a lease that the caller must revoke, because it has returned after a partition
+    /// without a record that no node has any more.
+    pub fn take_lease_with_lost_record(&mut self) -> Option<LeaseId> {
+        if self.paused || self.may_restore() {
+            return None;
+        }
+        let grace = self.lease_grace();
+        let lease = self.content.replica_mut().take_lease_with_lost_record(grace);
+        self.count_given_up_records();
+        lease
+    }
+
+    /// Does one step of hiding the leases whose term is over, and of forgetting those that are
+    /// freed. Returns true if there may be more to do.
+    pub(super) fn advance_leases(&mut self) -> bool {
+        let step = self.limits.step;
+        let retention = self.lease_grace();
+        let replica = self.content.replica_mut();
+        replica.remembers_leases()
+            && (replica.time_out_leases(step) || replica.forget_freed_leases(retention, step))
+    }
+
+    /// Does one step of removing the entries of revoked leases. Returns false if there were none.
+    pub(super) fn free_revoked_leases(&mut self) -> bool {
+        let mut work = 0;
+        while work < self.limits.step
+            && let Some(id) = self.content.replica().next_revoked_lease()
+        {
+            let replica = self.content.replica();
+            let (mut entries, _) = replica.lease_records(id, self.limits.step - work);
+            entries.extend(replica.lease_bookkeeping(id));
+            work += entries.len().max(1);
+            entries.iter().for_each(|(key, dot)| self.content.merge(key, &[*dot], None));
+        }
+        work > 0
+    }
+
+    /// Visits about `most` entries of the lease that is due next, and returns their number. `None`
+    /// if no lease is due.
+    fn visit_next_lease(&mut self, is_short: bool, most: usize) -> Option<usize> {
+        let max_drift = self.limits.max_drift;
+        let replica = self.content.replica();
+        // A sync may bring the grant of an incomplete lease, however short memory is.
+        let is_complete = self.syncs.is_idle() && replica.is_whole();
+        if let Some(id) = replica.next_timed_out_lease(max_drift) {
+            return Some(self.begin_freeing_lease(id));
+        }
+        if let Some(id) = replica.next_incomplete_lease(max_drift).filter(|_| is_complete) {
+            if self.content.replica_mut().begin_asking_for_grant(id) {
+                self.content.ask_for_reclaimed();
+                return Some(0);
+            }
+            return Some(self.begin_freeing_lease(id));
+        }
+        let id = replica.next_lease_to_free(is_short)?;
+        Some(self.free_lease_records(id, is_short, most))
+    }
+
+    /// Reclaims the grant of a lease and then its terms. Returns their number.
+    fn begin_freeing_lease(&mut self, id: LeaseId) -> usize {
+        let grace = self.lease_grace();
+        self.content.replica_mut().begin_freeing_lease(id, grace);
+        let entries = self.content.replica().lease_bookkeeping(id);
+        entries.iter().for_each(|(key, dot)| self.content.reclaim_lease_entry(id, key, *dot));
+        entries.len()
+    }
+
+    /// Continues the pass over the records of a lease without a grant. Returns the number of the
+    /// visited records.
+    fn free_lease_records(&mut self, id: LeaseId, is_short: bool, most: usize) -> usize {
+        let replica = self.content.replica();
+        // A revocation of the other side can arrive after the grant was reclaimed.
+        let is_revoked = replica.is_lease_revoked(id);
+        let unstable_wait = !is_short && replica.do_unstable_records_wait(id);
+        let (records, next) = replica.lease_records(id, most);
+        for (key, dot) in &records {
+            if is_revoked {
+                self.content.merge(key, &[*dot], None);
+            } else if !unstable_wait || dot.seq <= self.stable(dot.origin) {
+                self.content.reclaim_lease_entry(id, key, *dot);
+            }
+        }
+        self.content.replica_mut().continue_lease_pass(id, next);
+        records.len()
+    }
+
+    fn lease_grace(&self) -> u64 {
+        GRACE_FACTOR * self.limits.max_drift
+    }
+
+    fn count_given_up_records(&mut self) {
+        let given_up = self.content.replica_mut().take_given_up_records();
+        self.overruns.add(Budget::Leftovers, given_up);
+    }
+}

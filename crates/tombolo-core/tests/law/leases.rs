@@ -1,0 +1,388 @@
+//! Client leases in the table of the core: their events, the cost of one lease, and the exact
+//! schedules in which a reclaimed lease comes back.
+
+use super::config;
+use crate::replica::answers::{Answers, exchange};
+use crate::replica::setup::Setup;
+use crate::replica::{ORIGINS, Replica};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use tombolo_core::{
+    Aim, BTreeStore, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs, LeaseId,
+    LeasePhase, Limits, Millis, Store, Sweep, Table, Takes,
+};
+
+const START: Millis = Millis(1_000);
+
+/// The end of the first term of the leases.
+const END: Millis = Millis(5_000);
+
+/// A time at which a lease that ended at [`END`] is reclaimed.
+const LATER: Millis = Millis(7_000);
+
+const NEVER: Millis = Millis(1 << 40);
+
+/// More keys than the write that ends a lease settles by itself.
+const KEYS: usize = 40;
+
+fn replica(number: usize) -> Replica {
+    let mut replica = Replica::new(ORIGINS[number], &Setup::hiding());
+    replica.table.set_owners(Some(ORIGINS.into()));
+    replica
+}
+
+fn key(number: usize) -> Vec<u8> {
+    format!("{number:06}").into_bytes()
+}
+
+fn grant<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId, until: Millis) {
+    let grant = ClientLease { span: 1, user: 0, until }.grant();
+    let change =
+        Change::Put { value: grant.as_flattened(), expires: None, owner: Some(id.keeper()) };
+    table.write(now, &id.records()[0], change);
+    renew(table, now, id, until);
+}
+
+fn renew<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId, until: Millis) {
+    let term = ClientLease { span: 1, user: 0, until }.term();
+    let change = Change::Put { value: &term, expires: None, owner: Some(id.keeper()) };
+    table.write(now, &id.records()[1], change);
+}
+
+fn revoke<S: Store>(table: &mut Table<S>, now: Millis, id: LeaseId) {
+    id.records().iter().for_each(|record| _ = table.write(now, record, Change::Delete));
+}
+
+fn put(lease: Option<LeaseId>, expires: Option<Millis>) -> Change<'static> {
+    Change::Put { value: b"v", expires, owner: lease.map(LeaseId::owner) }
+}
+
+/// Grants a lease until [`END`], and writes [`KEYS`] keys with it.
+fn fill<S: Store>(table: &mut Table<S>, expires: Option<Millis>) -> LeaseId {
+    let id = LeaseId::new(7);
+    grant(table, START, id, END);
+    (0..KEYS).for_each(|number| _ = table.write(START, &key(number), put(Some(id), expires)));
+    id
+}
+
+/// Does all background work that is due at `time`.
+fn clean<S: Store>(table: &mut Table<S>, time: Millis) {
+    while table.upkeep(time, time, Sweep::All) || table.free_leases(time, false) {}
+}
+
+fn shown(replica: &Replica) -> usize {
+    replica.table.check_leases().unwrap();
+    (0..KEYS).filter(|number| !replica.table.visible(&key(*number), LATER).is_empty()).count()
+}
+
+fn phase(replica: &Replica, id: LeaseId) -> Option<LeasePhase> {
+    replica.table.lease(id).map(|lease| lease.phase)
+}
+
+/// The kinds of the changes after the number `head`, by key.
+fn events<S: Store>(table: &Table<S>, head: u64) -> BTreeMap<Vec<u8>, Vec<ChangeKind>> {
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for change in table.changes_since(head, usize::MAX).unwrap() {
+        all.entry(change.key.to_vec()).or_default().push(change.kind);
+    }
+    all
+}
+
+fn for_all_keys(kinds: &[ChangeKind]) -> BTreeMap<Vec<u8>, Vec<ChangeKind>> {
+    (0..KEYS).map(|number| (key(number), kinds.to_vec())).collect()
+}
+
+/// Two replicas with one lease. The first has renewed it, and the second has freed it.
+fn renewed_and_freed() -> (Replica, Replica, LeaseId) {
+    let [mut live, mut freed] = [0, 1].map(replica);
+    let id = fill(&mut live.table, None);
+    exchange(&mut freed, &mut live, Aim::Join);
+    renew(&mut live.table, START, id, NEVER);
+    [&mut live, &mut freed].into_iter().for_each(|it| clean(&mut it.table, LATER));
+    assert_eq!((freed.table.len(), freed.table.last_written()), (0, 0));
+    (live, freed, id)
+}
+
+#[test]
+fn a_write_after_a_revocation_follows_the_end_of_the_old_value() {
+    let mut table = replica(0).table;
+    let id = fill(&mut table, None);
+    let head = table.watch();
+    revoke(&mut table, START, id);
+    let last = key(KEYS - 1);
+    table.write(START, &last, put(None, None));
+    clean(&mut table, START);
+    let mut expected = for_all_keys(&[ChangeKind::Hidden]);
+    expected.insert(last, vec![ChangeKind::Hidden, ChangeKind::Insert]);
+    assert_eq!(events(&table, head), expected);
+    assert_eq!(table.len(), 1);
+}
+
+#[test]
+fn a_value_with_an_expiry_ends_once_whether_it_or_its_lease_ends_first() {
+    let cases = [(END.0 - 500, ChangeKind::Delete), (END.0 + 500, ChangeKind::Hidden)];
+    for (expires, kind) in cases {
+        let mut table = replica(0).table;
+        fill(&mut table, Some(Millis(expires)));
+        let head = table.watch();
+        for time in (START.0..10_000).step_by(100).map(Millis) {
+            while table.tell_expiries(time, b"bracket") {}
+            clean(&mut table, time);
+        }
+        assert_eq!(events(&table, head), for_all_keys(&[kind]));
+        assert!(table.is_empty());
+    }
+}
+
+#[test]
+fn a_lease_that_returns_before_its_keys_are_settled_reports_both_changes() {
+    let mut table = replica(0).table;
+    let id = fill(&mut table, None);
+    let head = table.watch();
+    // The first term is over when it is written, so the lease turns twice without an upkeep.
+    renew(&mut table, END, id, END);
+    renew(&mut table, END, id, NEVER);
+    assert!(table.is_turning());
+    clean(&mut table, END);
+    assert_eq!(events(&table, head), for_all_keys(&[ChangeKind::Hidden, ChangeKind::Shown]));
+}
+
+#[test]
+fn a_clock_that_is_set_back_shows_a_lease_again_unless_its_grant_is_reclaimed() {
+    for (time, keys) in [(END, KEYS), (LATER, 0)] {
+        let mut here = replica(0);
+        fill(&mut here.table, None);
+        // A member that confirms nothing keeps the records waiting.
+        here.table.set_members([ORIGINS[1]].into());
+        clean(&mut here.table, time);
+        assert_eq!((shown(&here), here.table.hidden()), (0, KEYS as u64));
+        clean(&mut here.table, START);
+        assert_eq!(shown(&here), keys);
+    }
+}
+
+#[test]
+fn a_second_node_that_goes_down_repeats_no_event() {
+    let [mut here, mut second, mut third] = [0, 1, 2].map(replica);
+    for number in 0..KEYS {
+        let writer = if number % 2 == 0 { &mut second } else { &mut third };
+        here.take_in(&writer.write(START, &key(number), put(None, None)).unwrap());
+    }
+    let head = here.table.watch();
+    here.table.set_owners(Some([ORIGINS[0], ORIGINS[1]].into()));
+    (0..8).for_each(|_| assert!(here.table.tell_turned()));
+    here.table.set_owners(Some([ORIGINS[0]].into()));
+    while here.table.tell_turned() {}
+    assert_eq!(events(&here.table, head), for_all_keys(&[ChangeKind::Hidden]));
+}
+
+#[test]
+fn a_reclaimed_lease_comes_back_in_one_step_however_often_the_sync_breaks() {
+    for steps in 0.. {
+        let (mut live, mut freed, _) = renewed_and_freed();
+        let mut answers = Answers::default();
+        answers.ask(&mut freed, &mut live);
+        while answers.answer(&freed, &mut live) {}
+        for _ in 0..steps {
+            _ = answers.arrive(&mut freed, &live) || answers.finish(&mut freed, &live);
+        }
+        if freed.table.asking(live.id).is_none() {
+            assert_eq!(shown(&freed), KEYS);
+            break;
+        }
+        freed.table.abandon(live.id);
+        assert_eq!(shown(&freed), 0);
+        exchange(&mut live, &mut freed, Aim::Join);
+        exchange(&mut freed, &mut live, Aim::Join);
+        assert_eq!((shown(&live), shown(&freed)), (KEYS, KEYS));
+    }
+}
+
+#[test]
+fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
+    for steps in 0..2 * KEYS {
+        let (mut live, mut freed, _) = renewed_and_freed();
+        let mut answers = Answers::default();
+        answers.ask(&mut freed, &mut live);
+        let is_answering = (0..=steps).all(|_| answers.answer(&freed, &mut live));
+        let is_complete = !is_answering || !live.table.is_answering(freed.id);
+        clean(&mut live.table, NEVER.plus(2_000));
+        answers.run(&mut freed, &mut live);
+        assert_eq!(shown(&freed), if is_complete { KEYS } else { 0 }, "{steps}");
+    }
+}
+
+#[test]
+fn a_grant_is_not_restored_if_the_requester_frees_records_meanwhile() {
+    let [mut live, mut freed] = [0, 1].map(replica);
+    let id = fill(&mut live.table, None);
+    exchange(&mut freed, &mut live, Aim::Join);
+    renew(&mut live.table, START, id, NEVER);
+    freed.table.set_members([ORIGINS[2]].into());
+    clean(&mut freed.table, LATER);
+    assert_eq!(phase(&freed, id), Some(LeasePhase::Freeing));
+    let mut answers = Answers::default();
+    answers.ask(&mut freed, &mut live);
+    while freed.table.free_leases(LATER, true) {}
+    answers.run(&mut freed, &mut live);
+    assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete));
+    assert!(freed.table.may_restore(), "the node asks again");
+    exchange(&mut freed, &mut live, Aim::Join);
+    assert_eq!(shown(&freed), KEYS);
+}
+
+#[test]
+fn a_revocation_wins_over_a_restore() {
+    let (mut live, mut freed, id) = renewed_and_freed();
+    let mut third = replica(2);
+    exchange(&mut third, &mut live, Aim::Join);
+    revoke(&mut third.table, LATER, id);
+    let mut answers = Answers::default();
+    answers.ask(&mut freed, &mut live);
+    while answers.answer(&freed, &mut live) {}
+    while answers.arrive(&mut freed, &live) {}
+    exchange(&mut freed, &mut third, Aim::Join);
+    answers.run(&mut freed, &mut live);
+    assert_eq!(shown(&freed), 0);
+    exchange(&mut live, &mut freed, Aim::Join);
+    assert_eq!(shown(&live), 0);
+}
+
+/// A store that counts the keys that are looked up or changed, and allows no walk.
+#[derive(Default)]
+struct CountingStore {
+    inner: BTreeStore,
+    visits: Cell<usize>,
+}
+
+impl Store for CountingStore {
+    fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
+        self.visits.set(self.visits.get() + 1);
+        self.inner.entries(key, see);
+    }
+
+    fn exchange(&mut self, key: &[u8], takes: &mut Takes<'_>, new: Option<EntryRef<'_>>) {
+        self.visits.set(self.visits.get() + 1);
+        self.inner.exchange(key, takes, new);
+    }
+
+    fn walk(&self, _: &Cursor, _: &mut dyn FnMut(&[u8], EntryRef<'_>)) -> Option<Cursor> {
+        panic!("no work for a lease walks the table");
+    }
+}
+
+/// A watched table with `leases` leases of `keys` keys each, whose terms end at `until`.
+fn counting_table(leases: usize, keys: usize, until: Millis) -> Table<CountingStore> {
+    let declaration = Setup::hiding().declaration(0);
+    let store = CountingStore::default();
+    let mut table =
+        Table::new(ORIGINS[0], store, Limits::default(), &declaration, Epochs::default());
+    table.set_owners(Some(ORIGINS.into()));
+    for lease in 0..leases {
+        let id = LeaseId::new(100 + lease as u64);
+        grant(&mut table, START, id, until);
+        for number in lease * keys..(lease + 1) * keys {
+            table.write(START, &key(KEYS + number), put(Some(id), None));
+        }
+    }
+    table.watch();
+    table.store().visits.set(0);
+    table
+}
+
+#[test]
+fn the_work_for_one_lease_does_not_grow_with_the_other_leases() {
+    let visits = |leases| {
+        let mut table = counting_table(leases, 1, NEVER);
+        clean(&mut table, START);
+        assert_eq!(table.store().visits.get(), 0, "an idle round visits nothing");
+        let id = fill(&mut table, None);
+        revoke(&mut table, START, id);
+        clean(&mut table, START);
+        fill(&mut table, None);
+        clean(&mut table, LATER);
+        assert_eq!(table.len(), 3 * leases);
+        table.store().visits.get()
+    };
+    assert_eq!(visits(10), visits(2_000));
+}
+
+#[test]
+fn each_step_is_bounded_when_all_leases_time_out() {
+    for (leases, keys) in [(10_000, 1), (2, 5_000)] {
+        let mut table = counting_table(leases, keys, END);
+        let head = table.watch();
+        while table.upkeep(LATER, LATER, Sweep::All) || table.free_leases(LATER, false) {
+            assert!(table.store().visits.take() <= 16 * Limits::default().step);
+        }
+        let events = events(&table, head);
+        assert_eq!(events.len(), leases * keys);
+        assert!(events.values().all(|kinds| *kinds == [ChangeKind::Hidden]));
+        clean(&mut table, LATER.plus(5_000));
+        assert!(table.is_empty() && !table.needs_lease_upkeep());
+    }
+}
+
+/// One step of a random history: the replica, the kind of the step, a lease and a key.
+type Step = (usize, u8, u64, usize);
+
+/// Does `step` at `now`. Leases are granted in the order of their ids.
+fn play(pair: &mut [Replica; 2], now: Millis, granted: &mut u64, step: Step) {
+    let (number, kind, lease, first_key) = step;
+    let [one, two] = pair;
+    let (here, there) = if number == 0 { (one, two) } else { (two, one) };
+    let table = &mut here.table;
+    let id = LeaseId::new(granted.saturating_sub(lease));
+    let is_live = table.lease(id).is_some_and(|it| it.phase == LeasePhase::Live);
+    match kind {
+        0 => {
+            *granted += 1;
+            grant(table, now, LeaseId::new(*granted), now.plus(2_000));
+        }
+        1 | 2 if is_live => renew(table, now, id, now.plus(2_000)),
+        3 if is_live => revoke(table, now, id),
+        4 | 5 if is_live => {
+            (first_key..KEYS).for_each(|at| _ = table.write(now, &key(at), put(Some(id), None)));
+        }
+        6 => _ = table.write(now, &key(first_key), put(None, None)),
+        7 => _ = table.write(now, &key(first_key), Change::Delete),
+        8 | 9 => _ = table.upkeep(now, now, Sweep::All),
+        10 => _ = table.free_leases(now, lease == 0),
+        11 => _ = exchange(here, there, Aim::Join),
+        _ => {}
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..config() })]
+
+    #[test]
+    fn the_index_follows_the_records_and_each_end_is_reported_once(
+        steps in vec((0..2_usize, 0..12_u8, 0..2_u64, 0..KEYS), 0..120),
+    ) {
+        let mut pair = [0, 1].map(replica);
+        let heads = pair.each_mut().map(|it| it.table.watch());
+        let mut granted = 0;
+        let mut now = START;
+        for step in steps {
+            now = now.plus(150);
+            pair.iter_mut().for_each(|it| it.table.set_wall(now));
+            play(&mut pair, now, &mut granted, step);
+            pair.iter().for_each(|it| it.table.check_leases().unwrap());
+        }
+        for (replica, head) in pair.iter_mut().zip(heads) {
+            clean(&mut replica.table, now);
+            replica.table.check_leases().unwrap();
+            let events = events(&replica.table, head);
+            let is_end = |it: &ChangeKind| matches!(it, ChangeKind::Hidden | ChangeKind::Delete);
+            for key in (0..KEYS).map(key) {
+                let kinds = events.get(&key).map_or(&[][..], Vec::as_slice);
+                let is_watched = kinds.last().is_some_and(|kind| !is_end(kind));
+                prop_assert_eq!(is_watched, !replica.table.visible(&key, now).is_empty());
+                prop_assert!(!kinds.windows(2).any(|two| two.iter().all(is_end)), "{:?}", kinds);
+            }
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! Nodes free the records of ended leases and of lost nodes without waiting for an absent member,
+//! and get them back if that member was only cut off.
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::{Client, Server, server, until};
+use serde_json::{Value, json};
+use std::time::Duration;
+use tombolo::status::TableStatus;
+use tombolo_platform::task::sleep;
+use tombolo_world::{apply, simulated};
+
+/// The term of the leases, in milliseconds.
+const TERM: u64 = 10_000;
+
+/// Seconds after which a lease that nobody renews has timed out, and is freed.
+const FREED_AFTER: u64 = 20;
+
+/// Starts three nodes with the table `t`, which is database 4.
+fn cluster(options: &str) -> Fleet {
+    let fleet = Fleet::new("n1 n2 n3");
+    let create = format!("tombolo create t owner_down hide index 4 {options}");
+    fleet["n1"].connect().ask(&create, "+OK|");
+    fleet
+}
+
+fn status(server: &Server) -> TableStatus {
+    server.node.status().tables.into_iter().find(|table| table.name == "t").unwrap()
+}
+
+/// Takes a lease, and runs `command` with it.
+fn grant_and(client: &mut Client, command: &str) -> String {
+    let id = insist(client, &format!("tombolo lease grant {TERM}")).as_str().unwrap().to_owned();
+    insist(client, &format!("tombolo with {id} {command}"));
+    id
+}
+
+/// Renews a lease once a second.
+#[track_caller]
+fn renew(client: &mut Client, id: &str, seconds: u64) {
+    for _ in 0..seconds {
+        assert_eq!(insist(client, &format!("tombolo lease renew {id}")), TERM);
+        sleep(Duration::from_secs(1));
+    }
+}
+
+#[track_caller]
+fn all_reply(fleet: &Fleet, line: &str, expected: Value) {
+    for server in fleet.servers() {
+        let mut client = server.connect();
+        insist(&mut client, "select 4");
+        until(&format!("{line} is {expected}"), || client.call(line) == expected);
+    }
+}
+
+/// Waits until every node stores so many records, with grants, terms and hidden ones.
+#[track_caller]
+fn all_store(fleet: &Fleet, records: usize) {
+    until(&format!("{records} records"), || {
+        fleet.servers().all(|it| status(it).records == records)
+    });
+}
+
+fn forget(server: &Server, names: &str) {
+    for name in names.split(' ') {
+        until("the node can be forgotten", || server.node.admin().forget(name).is_ok());
+    }
+}
+
+/// Heals a partition while a client goes on renewing a lease.
+#[track_caller]
+fn heal_while_renewing(fleet: &Fleet, client: &mut Client, id: &str) {
+    fleet.servers().for_each(|server| server.node.admin().heal());
+    renew(client, id, 30);
+    fleet.until_whole();
+}
+
+#[apply(simulated)]
+fn an_idle_node_that_forgot_the_others_ends_no_lease() {
+    let cases = [
+        ("kind bag", "sadd a 1 2", 4),
+        ("", "mset a 1 b 2", 4),
+        ("consistency ordered", "mset a 1 b 2", 4),
+        ("consistency zonal", "mset a 1 b 2", 4),
+    ];
+    for (options, write, records) in cases {
+        let fleet = cluster(options);
+        let mut client = fleet.database("n1", 4);
+        let id = grant_and(&mut client, write);
+        all_store(&fleet, records);
+        fleet.isolate("n3");
+        renew(&mut client, &id, FREED_AFTER);
+        forget(&fleet["n3"], "n1 n2");
+        forget(&fleet["n1"], "n3");
+        // Reclaimed dots that no absent node may have are dropped after a minute.
+        renew(&mut client, &id, 90);
+        assert_eq!(status(&fleet["n3"]).records, 0, "{options}");
+        heal_while_renewing(&fleet, &mut client, &id);
+        all_store(&fleet, records);
+        all_reply(&fleet, "exists a", json!(1));
+        renew(&mut fleet.database("n3", 4), &id, 1);
+    }
+}
+
+#[apply(simulated)]
+fn ended_leases_are_freed_beside_a_dead_node() {
+    let mut fleet = cluster("");
+    let mut client = fleet.database("n1", 4);
+    let earlier = grant_and(&mut client, "mset a 1 b 2");
+    renew(&mut client, &earlier, 3);
+    fleet.isolate("n3");
+    fleet.stop("n3");
+    renew(&mut client, &earlier, 5);
+    let revoked = grant_and(&mut client, "mset c 3 d 4");
+    grant_and(&mut client, "mset e 5 f 6");
+    all_store(&fleet, 12);
+    client.ask(&format!("tombolo lease revoke {revoked}"), ":1|");
+    all_store(&fleet, 8);
+    all_store(&fleet, 0);
+}
+
+#[apply(simulated)]
+fn records_written_on_one_side_survive_renewals_on_the_other() {
+    let fleet = cluster("");
+    let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+    let id = grant_and(&mut near, "set shared 1");
+    renew(&mut near, &id, 3);
+    fleet.isolate("n3");
+    far.ask(&format!("tombolo with {id} set far 2"), "+OK|");
+    renew(&mut near, &id, 2 * FREED_AFTER);
+    assert_eq!(status(&fleet["n3"]).records, 1, "only the record that n1 lacks is left");
+    heal_while_renewing(&fleet, &mut near, &id);
+    all_reply(&fleet, "mget shared far", json!(["1", "2"]));
+}
+
+#[apply(simulated)]
+fn a_lease_that_lost_a_record_ends_everywhere() {
+    for is_forgotten in [true, false] {
+        let fleet = cluster("");
+        let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+        let id = grant_and(&mut near, "set shared 1");
+        renew(&mut near, &id, 3);
+        fleet.isolate("n3");
+        far.ask(&format!("tombolo with {id} set far 2"), "+OK|");
+        renew(&mut near, &id, FREED_AFTER);
+        match is_forgotten {
+            true => forget(&fleet["n3"], "n1 n2"),
+            false => fleet["n3"].node.set_max_memory(Some(1)),
+        }
+        renew(&mut near, &id, 5);
+        assert_eq!(status(&fleet["n3"]).records, 0);
+        fleet["n3"].node.set_max_memory(None);
+        fleet.servers().for_each(|server| server.node.admin().heal());
+        let renewal = format!("tombolo lease renew {id}");
+        until("the lease has ended", || near.call(&renewal).to_string().contains("NOLEASE"));
+        all_store(&fleet, 0);
+    }
+}
+
+#[apply(simulated)]
+fn a_lease_that_both_sides_freed_stays_ended() {
+    let fleet = cluster("");
+    let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+    let id = grant_and(&mut near, "set shared 1");
+    renew(&mut near, &id, 3);
+    fleet.isolate("n3");
+    far.ask(&format!("tombolo with {id} set far 2"), "+OK|");
+    near.ask(&format!("tombolo with {id} set near 2"), "+OK|");
+    sleep(Duration::from_secs(FREED_AFTER));
+    fleet.heal();
+    all_store(&fleet, 0);
+    far.refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
+}
+
+#[apply(simulated)]
+fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
+    let mut fleet = cluster("");
+    let mut client = fleet.database("n1", 4);
+    let id = grant_and(&mut client, "mset a 1 b 2");
+    renew(&mut client, &id, 3);
+    fleet.isolate("n3");
+    fleet.stop("n3");
+    renew(&mut client, &id, FREED_AFTER);
+    fleet.begin_after = Some(Duration::from_secs(2));
+    fleet.start("n3");
+    ["n1", "n2"].into_iter().for_each(|name| _ = fleet["n3"].node.admin().cut(name));
+    renew(&mut client, &id, 3 * FREED_AFTER);
+    assert!(fleet["n3"].node.status().ready && fleet["n3"].node.status().links.is_empty());
+    assert_eq!(status(&fleet["n3"]).records, 0);
+    heal_while_renewing(&fleet, &mut client, &id);
+    all_reply(&fleet, "mget a b", json!(["1", "2"]));
+}
+
+#[apply(simulated)]
+fn a_node_restarted_after_freeing_gets_the_lease_back() {
+    let mut fleet = cluster("");
+    let mut client = fleet.database("n1", 4);
+    let id = grant_and(&mut client, "mset a 1 b 2");
+    renew(&mut client, &id, 3);
+    fleet.isolate("n3");
+    renew(&mut client, &id, FREED_AFTER);
+    assert_eq!(status(&fleet["n3"]).records, 0);
+    fleet.stop("n3");
+    renew(&mut client, &id, 1);
+    fleet.start("n3");
+    heal_while_renewing(&fleet, &mut client, &id);
+    all_reply(&fleet, "mget a b", json!(["1", "2"]));
+}
+
+#[apply(simulated)]
+fn an_idle_node_causes_no_hold() {
+    let fleet = cluster("merge hold");
+    let mut client = fleet.database("n1", 4);
+    let id = grant_and(&mut client, "set a 1");
+    renew(&mut client, &id, 3);
+    fleet.isolate("n3");
+    renew(&mut client, &id, FREED_AFTER);
+    heal_while_renewing(&fleet, &mut client, &id);
+    all_reply(&fleet, "get a", json!("1"));
+}
+
+#[apply(simulated)]
+fn choosing_a_side_keeps_the_leases_that_the_other_side_renewed() {
+    let fleet = cluster("merge hold");
+    let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+    let id = grant_and(&mut near, "set a 1");
+    renew(&mut near, &id, 3);
+    fleet.isolate("n3");
+    far.ask("set far 1", "+OK|");
+    renew(&mut near, &id, FREED_AFTER);
+    fleet.servers().for_each(|server| server.node.admin().heal());
+    renew(&mut near, &id, 15);
+    far.ask("tombolo choose t", "+OK|");
+    heal_while_renewing(&fleet, &mut near, &id);
+    all_reply(&fleet, "mget a far", json!(["1", "1"]));
+}
+
+#[apply(simulated)]
+fn ended_leases_go_before_a_write_is_refused() {
+    let mut fleet = cluster("max_memory 15000");
+    let mut client = fleet.database("n1", 4);
+    let value = "x".repeat(10_000);
+    let id = grant_and(&mut client, "set a 1");
+    renew(&mut client, &id, 3);
+    fleet.isolate("n3");
+    fleet.stop("n3");
+    client.ask(&format!("tombolo with {id} set a {value}"), "+OK|");
+    client.refused(&format!("set b {value}"), &["OOM"]);
+    sleep(Duration::from_secs(FREED_AFTER));
+    assert_eq!(status(&fleet["n1"]).records, 1, "the record waits for n3");
+    client.ask(&format!("set b {value}"), "+OK|");
+    assert!(status(&fleet["n1"]).bytes < 15_000);
+}
+
+#[apply(simulated)]
+fn an_alteration_across_a_partition_makes_no_leased_record_permanent() {
+    let fleet = cluster("");
+    let mut far = fleet.database("n3", 4);
+    fleet.isolate("n3");
+    fleet["n1"].connect().ask("tombolo alter t owner_down keep", "+OK|");
+    let id = far.call("tombolo lease grant 600000");
+    far.ask(&format!("tombolo with {} set ada here", id.as_str().unwrap()), "+OK|");
+    far.ask("set plain 1", "+OK|");
+    fleet.heal();
+    all_reply(&fleet, "mget ada plain", json!([null, "1"]));
+    all_store(&fleet, 1);
+}
+
+#[apply(simulated)]
+fn the_records_of_a_forgotten_node_are_freed_and_return_with_it() {
+    let mut fleet = cluster("");
+    for name in ["n1", "n2", "n3"] {
+        fleet.database(name, 4).ask(&format!("set {name} v"), "+OK|");
+    }
+    all_store(&fleet, 3);
+    // n2 leaves for good, and n3 is only cut off.
+    fleet.stop("n2");
+    fleet.isolate("n3");
+    forget(&fleet["n1"], "n3");
+    forget(&fleet["n3"], "n1");
+    sleep(Duration::from_secs(180));
+    all_store(&fleet, 1);
+    fleet.heal();
+    all_reply(&fleet, "mget n1 n2 n3", json!(["v", null, "v"]));
+    all_store(&fleet, 2);
+}
+
+#[apply(simulated)]
+fn hidden_records_go_before_a_write_is_refused() {
+    let fleet = cluster("max_memory 15000");
+    let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+    let value = "x".repeat(10_000);
+    far.ask(&format!("set far {value}"), "+OK|");
+    all_store(&fleet, 1);
+    near.refused(&format!("set near {value}"), &["OOM"]);
+    fleet.isolate("n3");
+    until("the record is hidden", || near.call("exists far") == 0);
+    near.ask(&format!("set near {value}"), "+OK|");
+    assert!(status(&fleet["n1"]).bytes < 15_000);
+    near.ask("del near", ":1|");
+    fleet.heal();
+    all_reply(&fleet, "strlen far", json!(10_000));
+}
+
+#[apply(simulated)]
+fn the_limit_of_leases_counts_one_user_and_the_present_transaction() {
+    let (server, mut client) = server();
+    client.ask("tombolo create t owner_down hide", "+OK|");
+    client.ask("acl setuser ada on >pw +@all", "+OK|");
+    client.ask("select t", "+OK|");
+    let grant = "tombolo lease grant 86400000";
+    let mut last = Value::Null;
+    for count in [1_000; 99].into_iter().chain([999]) {
+        client.send(format!("{grant}\r\n").repeat(count));
+        (0..count).for_each(|_| last = client.reply());
+    }
+    let revoke = format!("tombolo lease revoke {}", last.as_str().unwrap());
+    for line in ["multi", grant, grant, &revoke, grant, grant] {
+        client.call(line);
+    }
+    let replies = client.call("exec");
+    let refused =
+        replies.as_array().unwrap().iter().map(|it| it.to_string().contains("100000 leases"));
+    assert_eq!(refused.collect::<Vec<_>>(), [false, true, false, false, true]);
+    let mut ada = server.connect_as("ada", "pw");
+    ada.ask("select t", "+OK|");
+    assert!(ada.call(grant).is_string());
+}
