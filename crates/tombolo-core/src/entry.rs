@@ -174,6 +174,12 @@ pub enum Change<'a> {
     },
     /// Deletes the key.
     Delete,
+    /// Deletes only the values of the key that belong to `owner`. In a bag, the copies that other
+    /// owners have of the object stay. Peers get an ordinary delete that names fewer dots.
+    Withdraw {
+        /// The owner whose values are deleted.
+        owner: Incarnation,
+    },
     /// Deletes the key, and ranks like a renewal: below every write that replaced the value, also
     /// one that has not arrived yet (rule 7).
     Retract,
@@ -191,7 +197,9 @@ impl<'a> Change<'a> {
     pub fn value(self) -> Option<&'a [u8]> {
         match self {
             Change::Put { value, .. } | Change::Renew { value, .. } => Some(value),
-            Change::Delete | Change::Retract | Change::Reclaim { .. } => None,
+            Change::Delete | Change::Withdraw { .. } | Change::Retract | Change::Reclaim { .. } => {
+                None
+            }
         }
     }
 }

@@ -1,29 +1,50 @@
-//! A bag, as a table of sets (rule 11).
+//! Shows a bag as a table of sets, as the Redis commands need it.
 //!
-//! Each object is a record with an expiry and an owner of its own. Operations on one member cost a
-//! lookup. All others walk the objects of their key, and no commit validates such a walk.
+//! In a bag, each object is a record with its own expiry and owner. In a table that hides records,
+//! an object has one *copy* for each owner that has added it. For example, if the leases A and B
+//! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone.
+//! A removal inside [`Transaction::with_lease`] *withdraws* the copy of that lease only.
+//!
+//! An operation on one member reads its record. All other operations read a [`BagSnapshot`], the
+//! store's index of the objects. A transaction takes that snapshot when it first needs one, and
+//! applies its own writes to it before each further read. So `SCARD` always equals the length of
+//! `SMEMBERS` in the same transaction. No commit validates the reads of the snapshot.
 
-use crate::encoding::{CollectionType::Set, Lifetime, Objects, PartKey, RESERVED, composite};
+use crate::encoding::{CollectionType::Set, Lifetime, Objects, RESERVED, composite};
 use crate::error::TransactionError;
 use crate::members::Members;
-use crate::meter::{LOOKUP, WRITE};
-use crate::records::each_object;
+use crate::meter::{LOOKUP, VISIT, WRITE};
+use crate::records::{BagSnapshot, ShownObject};
 use crate::transaction::Transaction;
 use crate::writes::{Kind, Write};
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, ControlFlow};
-use tombolo_core::{Dot, Entry, EntryRef, Incarnation, LeaseId, Mark, Millis, Stamp};
-use xxhash_rust::xxh3::xxh3_64;
+use std::collections::BTreeSet;
+use std::mem;
+use tombolo_core::{Incarnation, LeaseId, Millis};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
-/// Number of pages in which a scan passes a large bag, or a large key of one. Each costs a walk.
-pub(crate) const PAGES: usize = 16;
+/// Units of work for one search of the index.
+const INDEX_SEARCH: u64 = 2 * LOOKUP;
 
-fn prefix_of(key: &[u8]) -> Vec<u8> {
-    let mut prefix = Vec::new();
-    composite::prefix(&mut prefix, key);
-    prefix
+/// Units of work for indexing one record again.
+const INDEX_UPDATE: u64 = 3 * WRITE;
+
+/// Number of writes that a transaction notes for its snapshot, however few it has made before.
+const MIN_NOTED_WRITES: usize = 1_024;
+
+/// The snapshot of a bag's index that a transaction reads.
+pub(crate) struct TransactionBag {
+    snapshot: Box<dyn BagSnapshot>,
+    /// The records that the transaction has written, and that `snapshot` does not reflect yet.
+    changed: BTreeSet<Vec<u8>>,
+}
+
+/// One owner's copy of an object.
+struct ObjectCopy {
+    /// The owner, as [`Kind::Put`] names it: `None` is the process that asks for the write.
+    owner: Option<Incarnation>,
+    value: Vec<u8>,
+    expires: Option<Millis>,
 }
 
 impl Transaction<'_> {
@@ -44,78 +65,153 @@ impl Transaction<'_> {
         self.records.objects().unwrap_or(Objects(None))
     }
 
-    /// Returns the records of a key's objects. Stops after the first stored one unless `wants_all`.
-    fn objects(&mut self, key: &[u8], wants_all: bool) -> BTreeMap<Vec<u8>, Entry> {
-        let now = self.start.now;
-        let prefix = prefix_of(key);
-        self.earn_for_bag();
-        let writes = self.writes.as_deref();
-        let _ = self.charge(LOOKUP + self.written() as u64, key.len());
-        let own = writes.iter().flat_map(|it| it.iter()).filter(|it| it.0.starts_with(&prefix));
-        let own = own.filter_map(|(record, _)| {
-            let entry = writes?.entry(record)?.filter(|entry| entry.is_visible(now))?;
-            Some((record.to_vec(), entry.to_entry()))
-        });
-        let mut all: BTreeMap<_, _> = own.collect();
-        each_object(self.records, key, now, &mut |record, entry| {
-            if writes.is_none_or(|writes| writes.get(record).is_none()) {
-                all.insert(record.to_vec(), entry.to_entry());
+    /// Brings the snapshot of the index up to date with the transaction's writes. Afterwards
+    /// [`Transaction::snapshot`] returns it, unless the meter has halted: keys then look missing.
+    fn update_snapshot(&mut self) {
+        let records = self.records;
+        // A key does not know its size, so the allowance grows with that of the table.
+        self.earn_once(&RESERVED, || (2 * records.keys(), 2 * records.bytes()));
+        let bag = self.bag.take().or_else(|| self.take_snapshot());
+        let Some(mut bag) = bag.filter(|_| self.charge(INDEX_SEARCH, 0).is_ok()) else { return };
+        for record in mem::take(&mut bag.changed) {
+            if self.charge(INDEX_UPDATE, record.len()).is_err() {
+                return;
             }
-            let size = record.len() + entry.value.map_or(0, <[u8]>::len);
-            match self.charge(WRITE, 2 * size).is_ok() && (wants_all || all.is_empty()) {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
-            }
-        });
-        all
+            let copies = self.copies(&record);
+            let deadline = copies.iter().map(|it| it.expires.unwrap_or(Lifetime::NEVER)).max();
+            let shown = deadline.zip(copies.last()).map(|(deadline, newest)| ShownObject {
+                deadline,
+                value: &newest.value,
+                has_conflict: false,
+            });
+            bag.snapshot.set(&record, shown);
+        }
+        self.bag = Some(bag);
     }
 
-    /// Raises a proportional allowance by the size of the table: a key does not know its own.
-    fn earn_for_bag(&mut self) {
-        let records = self.records;
-        self.earn_once(&RESERVED, || (2 * records.keys(), 2 * records.bytes()));
+    fn take_snapshot(&mut self) -> Option<Box<TransactionBag>> {
+        let may_go_on = &mut |records: usize| self.charge(INDEX_UPDATE * records as u64, 0).is_ok();
+        let snapshot = self.records.bag(may_go_on)?;
+        self.note_unvalidated_read();
+        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
+        let objects = written.filter(|record| !record.starts_with(&LeaseId::RECORDS));
+        Some(Box::new(TransactionBag { snapshot, changed: objects.map(<[u8]>::to_vec).collect() }))
+    }
+
+    /// Notes that the snapshot lacks a write of `record`.
+    #[cold]
+    pub(crate) fn note_bag_write(&mut self, record: &[u8]) {
+        // A large DEL or FLUSHDB is seldom followed by a read, and must not copy all its keys once
+        // more. A new snapshot would apply all writes, which at most doubles the work.
+        let most = MIN_NOTED_WRITES.max(self.written() / 2);
+        self.bag.take_if(|bag| bag.changed.len() >= most);
+        if let Some(bag) = &mut self.bag {
+            bag.changed.insert(record.to_vec());
+        }
+    }
+
+    fn snapshot(&self) -> Option<&dyn BagSnapshot> {
+        self.bag.as_ref().map(|bag| &*bag.snapshot)
+    }
+
+    /// Returns the visible copies of the object in `record` after the transaction's writes, the
+    /// newest last. It replays the writes as the commit will make them.
+    fn copies(&self, record: &[u8]) -> Vec<ObjectCopy> {
+        let visible = self.records.owners();
+        let mut stored = Vec::new();
+        self.records.entries(record, &mut |entry| {
+            let _ = self.charge(VISIT, entry.value.map_or(0, <[u8]>::len));
+            let is_shown = visible.as_ref().is_none_or(|owners| owners.contains(entry.owner()));
+            if let Some(value) = entry.value.filter(|_| is_shown) {
+                let owner = Some(entry.owner());
+                let copy = ObjectCopy { owner, value: value.to_vec(), expires: entry.expires };
+                stored.push((entry.recency(), copy));
+            }
+        });
+        stored.sort_unstable_by_key(|(recency, _)| *recency);
+        let mut copies: Vec<_> = stored.into_iter().map(|(_, copy)| copy).collect();
+        for write in self.writes.iter().flat_map(|writes| writes.copies(record)) {
+            let _ = self.charge(VISIT * copies.len() as u64, 0);
+            copies.retain(|copy| self.outlasts(copy, &write));
+            if let Some(owner) = write.copy_of() {
+                copies.push(ObjectCopy { owner, value: write.value, expires: write.expires });
+            }
+        }
+        copies.retain(|copy| copy.expires.is_none_or(|at| self.start.now < at));
+        copies
+    }
+
+    /// Returns true if `write` leaves a copy of the same object in place.
+    fn outlasts(&self, copy: &ObjectCopy, write: &Write) -> bool {
+        let writer = self.start.writer;
+        match write.kind {
+            Kind::Delete => write.only_of.is_some_and(|owner| copy.owner != Some(owner)),
+            Kind::Renew(..) => false,
+            Kind::Put(owner) => {
+                self.start.rules.keeps_copies
+                    && copy.value == write.value
+                    && copy.owner.unwrap_or(writer) != owner.unwrap_or(writer)
+            }
+        }
+    }
+
+    /// Charges for a pass over the stored copies of an object, of which each owner may have one.
+    fn charge_copies(&self, record: &[u8]) -> Done {
+        let mut copies = 0;
+        if self.start.rules.keeps_copies {
+            self.records.entries(record, &mut |_| copies += 1);
+        }
+        self.charge(VISIT * copies, 0)
     }
 
     pub(crate) fn has_objects(&mut self, key: &[u8]) -> bool {
-        !self.objects(key, false).is_empty()
+        !self.bag_members(key).is_empty()
     }
 
-    /// Returns a copy of a key's objects, as a set that expires with the last of them.
+    /// Returns the objects of a key as a set that expires with the last of them.
     pub(crate) fn bag_members(&mut self, key: &[u8]) -> Members {
         let now = self.start.now;
-        let form = self.form();
-        let start = prefix_of(key).len();
-        let objects = self.objects(key, true);
-        let mut set = self.records.new_collection(key);
-        for ((record, entry), position) in objects.iter().zip(0..) {
-            let object = form.object(&record[start..], entry.value.as_deref().unwrap_or_default());
-            let value = Set.stored(position, &[]);
-            let entry = EntryRef { value: Some(&value), expires: None, ..self.stand_in() };
-            set = set.with(PartKey::member(Set, key, object), Some(entry), now);
-        }
-        let last = objects.values().try_fold(now, |last, it| Some(last.max(it.expires?)));
-        if let Some(deadline) = last.filter(|last| *last > now) {
-            let lifetime = Lifetime::default().renewed(now, Some(deadline)).to_bytes();
-            let entry = EntryRef { value: Some(&lifetime), ..self.stand_in() };
-            set = set.with(PartKey::lifetime(key), Some(entry), now);
-        }
-        let mut members = Members::new(Set, set.of().map(|_| set), now, self.offset());
+        let _ = self.charge(INDEX_SEARCH, key.len());
+        self.update_snapshot();
+        let objects = self.snapshot().and_then(|bag| bag.objects(key, now));
+        let mut members = Members::new(Set, objects, now, self.offset());
         members.meter.clone_from(&self.meter);
         members
     }
 
-    /// An event for a record that is in no table.
-    fn stand_in(&self) -> EntryRef<'static> {
-        let dot = Dot { origin: self.start.writer, seq: 1 };
-        let stamp = Stamp(self.start.now.0 << 16);
-        EntryRef { dot, stamp, mark: Mark::default(), expires: None, value: None }
+    /// Adds the records of the visible objects of a key to `all`. The snapshot must be up to date.
+    fn collect_records(&self, key: &[u8], all: &mut Vec<Vec<u8>>) {
+        let Some(bag) = self.snapshot() else { return };
+        bag.records(key, self.start.now, &mut |record| {
+            all.push(record.to_vec());
+            self.charge(LOOKUP, record.len()).is_ok()
+        });
+    }
+
+    /// Returns the records of the visible objects of a key.
+    fn object_records(&mut self, key: &[u8]) -> Vec<Vec<u8>> {
+        self.update_snapshot();
+        let mut all = Vec::new();
+        self.collect_records(key, &mut all);
+        all
     }
 
     /// Returns true if the key of a bag has an object.
     pub(crate) fn has_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
         self.charge(LOOKUP, key.len() + object.len())?;
         let (record, value) = self.form().place(key, object);
-        Ok(self.record(&record, |entry| entry.is_some_and(|it| it.value == Some(value))))
+        self.charge_copies(&record)?;
+        Ok(self.shown_value(&record, |shown| shown == Some(value)))
+    }
+
+    /// Calls `look` with the value that readers see in the record of an object.
+    fn shown_value<R>(&mut self, record: &[u8], look: impl FnOnce(Option<&[u8]>) -> R) -> R {
+        let written = self.writes.as_ref().and_then(|writes| writes.get(record));
+        // After a withdrawal, the copies of other owners are still there.
+        if written.is_some_and(|write| write.only_of.is_some()) {
+            return look(self.copies(record).last().map(|copy| copy.value.as_slice()));
+        }
+        self.record(record, |entry| look(entry.and_then(|entry| entry.value)))
     }
 
     /// Writes an object, also one that is there: that renews it. Returns true if it is new.
@@ -126,15 +222,14 @@ impl Transaction<'_> {
     }
 
     /// Writes one owner's copy of an object, and keeps those of others.
-    fn put_copy(
+    pub(crate) fn put_copy(
         &mut self,
         record: &[u8],
         owner: Option<Incarnation>,
         value: &[u8],
         expires: Option<Millis>,
     ) -> Done {
-        let before = self.written_copies(record);
-        self.charge(LOOKUP * before.len() as u64, 0)?;
+        let before = self.begin_copy_write(record)?;
         self.write(record, Kind::Put(owner), value, expires)?;
         if let Some(writes) = self.writes.as_mut().filter(|_| !before.is_empty()) {
             writes.keep_copies(record, before);
@@ -142,98 +237,117 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    fn written_copies(&self, record: &[u8]) -> Vec<Write> {
-        let writes = self.writes.as_ref().filter(|_| self.records.owners().is_some());
-        writes.map_or_else(Vec::new, |writes| writes.copies(record))
-    }
-
-    /// Returns the owners that have a visible copy of an object.
-    fn holders(&self, record: &[u8], object: &Entry) -> BTreeSet<Option<Incarnation>> {
-        let written = self.written_copies(record);
-        let mut all: BTreeSet<_> = written.iter().filter_map(Write::copy_of).collect();
-        let is_deleted = written.first().is_some_and(|it| it.copy_of().is_none());
-        if let Some(up) = self.records.owners().filter(|_| !is_deleted) {
-            self.records.entries(record, &mut |it| {
-                let is_copy = it.value == object.value.as_deref() && it.is_visible(self.start.now);
-                if is_copy && up.binary_search(&it.owner()).is_ok() {
-                    all.insert(Some(it.owner()));
-                }
-            });
-        }
-        all
-    }
-
-    pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
-        let is_there = self.has_object(key, object)?;
-        if is_there {
-            self.write(&self.form().place(key, object).0, Kind::Delete, &[], None)?;
-        }
-        Ok(is_there)
-    }
-
-    /// Removes all objects of a key. Returns true if there were any.
-    pub(crate) fn remove_objects(&mut self, key: &[u8]) -> Done<bool> {
-        let objects = self.objects(key, true);
-        objects.keys().try_for_each(|record| self.write(record, Kind::Delete, &[], None))?;
-        Ok(!objects.is_empty())
-    }
-
-    /// Removes the objects of all keys.
-    pub(crate) fn clear_bag(&mut self) -> Done {
-        self.earn_for_bag();
-        let written = self.writes.iter().flat_map(|writes| writes.iter());
-        let mut all: Vec<_> = written.map(|(record, _)| record.to_vec()).collect();
-        all.retain(|record| !record.starts_with(&LeaseId::RECORDS));
-        self.records.ascend([Bound::Unbounded; 2], self.start.now, &mut |record, _| {
-            all.push(record.to_vec());
-            match self.charge(LOOKUP, record.len()) {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(_) => ControlFlow::Break(()),
-            }
-        });
-        all.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))
-    }
-
-    /// Gives all present objects of a key an expiry.
-    pub(crate) fn renew_objects(&mut self, key: &[u8], expires: Option<Millis>) -> Done {
-        for (record, object) in self.objects(key, true) {
-            let holders = self.holders(&record, &object);
-            // A renewal replaces all copies.
-            if holders.len() < 2 && self.written_copies(&record).is_empty() {
-                self.renew(&record, expires)?;
-                continue;
-            }
-            let value = object.value.as_deref().unwrap_or_default();
-            holders.into_iter().try_for_each(|it| self.put_copy(&record, it, value, expires))?;
+    /// Deletes one owner's copy of an object, and keeps those of others.
+    pub(crate) fn withdraw_copy(&mut self, record: &[u8], owner: Incarnation) -> Done {
+        let before = self.begin_copy_write(record)?;
+        self.write(record, Kind::Delete, &[], None)?;
+        if let Some(writes) = &mut self.writes {
+            writes.restrict_delete(record, owner);
+            writes.keep_copies(record, before);
         }
         Ok(())
     }
 
-    /// Returns the keys of a bag. Costs a search for each.
-    pub(crate) fn bag_keys(&mut self) -> BTreeSet<Vec<u8>> {
-        let key_of = |record: &[u8]| Some(composite::decode(record)?.0.into_owned());
-        let mut keys = BTreeSet::new();
-        let mut from = Bound::Included(Vec::new());
-        self.earn_for_bag();
-        while from != Bound::Unbounded && self.charge(LOOKUP, 0).is_ok() {
-            let mut next = None;
-            let bounds = [from.as_ref().map(Vec::as_slice), Bound::Unbounded];
-            self.records.ascend(bounds, self.start.now, &mut |record, _| {
-                next = key_of(record);
-                if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
-            from = match next.as_ref().map(|key| composite::upper(&prefix_of(key))) {
-                Some(Bound::Excluded(behind)) => Bound::Included(behind),
-                _ => Bound::Unbounded,
+    /// Charges for the write of one copy. Returns the earlier writes of the record, which the
+    /// commit must make too.
+    fn begin_copy_write(&self, record: &[u8]) -> Done<Vec<Write>> {
+        let writes = self.writes.as_ref().filter(|_| self.records.owners().is_some());
+        let before = writes.map_or_else(Vec::new, |writes| writes.copies(record));
+        self.charge(LOOKUP * before.len() as u64, 0)?;
+        self.charge_copies(record).map(|()| before)
+    }
+
+    /// Removes an object, and returns true if it was there. With a lease, withdraws only the copy
+    /// of that lease, and returns true if the lease had one.
+    pub(crate) fn remove_object(&mut self, key: &[u8], object: &[u8]) -> Done<bool> {
+        let is_there = self.has_object(key, object)?;
+        let (record, value) = self.form().place(key, object);
+        let Some(owner) = self.owner() else {
+            if is_there {
+                self.write(&record, Kind::Delete, &[], None)?;
+            }
+            return Ok(is_there);
+        };
+        let is_own = |copy: &ObjectCopy| copy.owner == Some(owner) && copy.value == value;
+        let has_copy = self.copies(&record).iter().any(is_own);
+        if has_copy {
+            self.withdraw_copy(&record, owner)?;
+        }
+        Ok(has_copy)
+    }
+
+    /// Removes all objects of a key. Returns true if there were any.
+    pub(crate) fn remove_objects(&mut self, key: &[u8]) -> Done<bool> {
+        let records = self.object_records(key);
+        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))?;
+        Ok(!records.is_empty())
+    }
+
+    /// Withdraws all copies that `owner` has under a key. Returns true if there were any. The work
+    /// is in proportion to these copies, and to the earlier writes of the transaction.
+    pub(crate) fn withdraw_objects(&mut self, key: &[u8], owner: Incarnation) -> Done<bool> {
+        self.update_snapshot();
+        let mut prefix = Vec::new();
+        composite::prefix(&mut prefix, key);
+        // The snapshot knows only the owners of stored copies.
+        self.charge(self.written() as u64, key.len())?;
+        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
+        let mut records: BTreeSet<_> =
+            written.filter(|record| record.starts_with(&prefix)).map(<[u8]>::to_vec).collect();
+        self.snapshot().ok_or(TransactionError::Halted)?.records_of(owner, key, &mut |record| {
+            records.insert(record.to_vec());
+            self.charge(LOOKUP, record.len()).is_ok()
+        });
+        let mut had_any = false;
+        for record in records {
+            self.charge(LOOKUP, 0)?;
+            if self.copies(&record).iter().any(|copy| copy.owner == Some(owner)) {
+                self.withdraw_copy(&record, owner)?;
+                had_any = true;
+            }
+        }
+        Ok(had_any)
+    }
+
+    /// Removes the objects of all keys.
+    pub(crate) fn clear_bag(&mut self) -> Done {
+        let mut keys = Vec::new();
+        self.for_each_key(|key| keys.push(key.to_vec()));
+        let mut records = Vec::new();
+        keys.iter().for_each(|key| self.collect_records(key, &mut records));
+        records.iter().try_for_each(|record| self.write(record, Kind::Delete, &[], None))
+    }
+
+    /// Gives all present objects of a key an expiry.
+    pub(crate) fn renew_objects(&mut self, key: &[u8], expires: Option<Millis>) -> Done {
+        for record in self.object_records(key) {
+            let Some(value) = self.shown_value(&record, |it| it.map(<[u8]>::to_vec)) else {
+                continue;
             };
-            keys.extend(next.filter(|key| self.charge(0, key.len()).is_ok()));
+            let copies = self.copies(&record).into_iter().filter(|copy| copy.value == value);
+            let owners: BTreeSet<_> = copies.map(|copy| copy.owner).collect();
+            let is_written = self.writes.as_ref().is_some_and(|it| it.get(&record).is_some());
+            // A renewal replaces all copies, so it fits only where no other copy must stay.
+            if self.records.owners().is_none() || owners.len() < 2 && !is_written {
+                self.renew(&record, expires)?;
+                continue;
+            }
+            owners.into_iter().try_for_each(|it| self.put_copy(&record, it, &value, expires))?;
         }
-        let written = self.writes.iter().flat_map(|writes| writes.iter());
-        for key in written.filter_map(|(record, _)| key_of(record)).collect::<BTreeSet<_>>() {
-            keys.remove(&key);
-            keys.extend(self.has_objects(&key).then_some(key));
-        }
-        keys
+        Ok(())
+    }
+
+    /// Returns the number of keys of a bag that have a visible object.
+    pub(crate) fn count_bag_keys(&mut self) -> usize {
+        self.update_snapshot();
+        self.snapshot().map_or(0, |bag| bag.keys(self.start.now))
+    }
+
+    /// Returns a random key of a bag, if it has any.
+    pub(crate) fn random_bag_key(&mut self) -> Option<Box<[u8]>> {
+        let dice = self.random();
+        self.update_snapshot();
+        self.snapshot()?.any_key(dice, self.start.now)
     }
 
     /// Does [`Transaction::scan`] for a bag. The keys come in the order of their hashes.
@@ -243,13 +357,17 @@ impl Transaction<'_> {
         count: usize,
         see: &mut dyn FnMut(&[u8]),
     ) -> u64 {
-        let keys = self.bag_keys();
-        let count = count.max(keys.len() / PAGES);
-        let placed = keys.into_iter().map(|key| (xxh3_64(&key) >> 2, key));
-        let left: BTreeSet<_> = placed.filter(|(place, _)| *place >= cursor).collect();
-        let next = left.iter().skip(count).map(|(place, _)| *place).find(|place| *place > cursor);
-        let page = left.iter().take_while(|(place, _)| next.is_none_or(|next| *place < next));
-        page.for_each(|(_, key)| see(key));
-        next.unwrap_or(0)
+        self.update_snapshot();
+        let Some(bag) = self.snapshot() else { return 0 };
+        // The page is paid for before it is read, so that a huge count halts a short allowance.
+        let most = count.min(bag.keys(self.start.now)) as u64;
+        if self.charge(2 * INDEX_SEARCH * most, 0).is_err() {
+            return 0;
+        }
+        bag.scan(cursor, count, self.start.now, &mut |key| {
+            if self.charge(0, key.len()).is_ok() {
+                see(key);
+            }
+        })
     }
 }

@@ -69,6 +69,10 @@ enum Proposed<'a> {
     Retract {
         record: &'a [u8],
     },
+    Withdraw {
+        record: &'a [u8],
+        owner: u64,
+    },
 }
 
 impl<'a> Call<'a> {
@@ -108,7 +112,12 @@ impl<'a> Call<'a> {
     pub fn of_proposal(draft: Draft, argument: &'a mut Vec<u8>) -> Call<'a> {
         let is_sparing = draft.writes.is_spared.is_some();
         let mut writes = Vec::new();
-        for (record, write) in draft.writes.iter() {
+        // In a bag, a record may have a write for each owner. Elsewhere only the last one counts.
+        let steps: Vec<_> = match draft.start.rules.is_bag {
+            true => draft.writes.steps().collect(),
+            false => draft.writes.iter().collect(),
+        };
+        for (record, write) in steps {
             let expires = write.expires.map(|at| at.0);
             match write.kind {
                 Kind::Put(owner) => {
@@ -120,7 +129,10 @@ impl<'a> Call<'a> {
                 }
                 Kind::Renew(..) => writes.push(Proposed::Renew { record, expires }),
                 Kind::Delete if is_sparing => writes.push(Proposed::Retract { record }),
-                Kind::Delete => writes.push(Proposed::Delete { record }),
+                Kind::Delete => writes.push(match write.only_of {
+                    Some(owner) => Proposed::Withdraw { record, owner: owner.0 },
+                    None => Proposed::Delete { record },
+                }),
             }
         }
         *argument = encode(&(draft.start.now.0, writes));
@@ -222,6 +234,9 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
             Proposed::Delete { record } if is_of_lease(record) => {
                 transaction.write_of_lease(record, Kind::Delete, &[])
             }
+            Proposed::Put { record, value, expires, owner } if transaction.start.rules.is_bag => {
+                transaction.put_copy(record, owner.map(Incarnation), value, expires.map(Millis))
+            }
             Proposed::Put { record, value, expires, owner } => transaction.write(
                 record,
                 Kind::Put(owner.map(Incarnation)),
@@ -230,6 +245,9 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
             ),
             Proposed::Renew { record, expires } => transaction.renew(record, expires.map(Millis)),
             Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
+            Proposed::Withdraw { record, owner } => {
+                transaction.withdraw_copy(record, Incarnation(owner))
+            }
             Proposed::Retract { record } => {
                 // The asker has left out the records to spare.
                 transaction.spare(|_| false);

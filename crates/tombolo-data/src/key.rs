@@ -8,7 +8,7 @@ use crate::meter::{LOOKUP, VISIT};
 use crate::records::{Collection, Member};
 use crate::transaction::Transaction;
 use crate::value::Value;
-use crate::writes::Kind;
+use crate::writes::{Kind, Write};
 use std::time::SystemTime;
 use tombolo_core::{EntryRef, Millis};
 
@@ -43,6 +43,27 @@ impl Transaction<'_> {
             self.write(key, Kind::Delete, &[], None)?;
         }
         Ok(had_string || had_members)
+    }
+
+    /// Inside [`Transaction::with_lease`], deletes only what the lease has written under `key`: its
+    /// copies of the objects of a bag, or a string that belongs to it. Returns true if there was
+    /// any. Without a lease, does [`Transaction::delete`].
+    ///
+    /// # Errors
+    ///
+    /// [`TransactionError::ReadOnly`].
+    pub fn delete_owned(&mut self, key: &[u8]) -> Done<bool> {
+        let Some(lease) = self.owner() else { return self.delete(key) };
+        if self.has_sets() {
+            return self.withdraw_objects(key, lease);
+        }
+        self.charge(LOOKUP, key.len())?;
+        let written = self.writes.as_ref().and_then(|writes| writes.get(key)).map(Write::copy_of);
+        let owner = match written {
+            Some(owner) => owner.flatten(),
+            None => self.record(key, |entry| entry.map(|entry| entry.owner())),
+        };
+        if owner == Some(lease) { self.delete(key) } else { Ok(false) }
     }
 
     /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a

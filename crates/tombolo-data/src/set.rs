@@ -1,10 +1,8 @@
 //! Sets: members without values. An addition wins over a removal that had not seen it.
 
-use crate::bag::PAGES;
 use crate::editor::Editor;
 use crate::encoding::CollectionType;
 use crate::error::TransactionError;
-use crate::members::Members;
 use crate::transaction::Transaction;
 
 type Done<T> = Result<T, TransactionError>;
@@ -52,12 +50,6 @@ impl<'a> Transaction<'a> {
         members.for_each(|member| see(set.get(member).is_some()));
         Ok(())
     }
-
-    /// Returns the number of members that a page of a scan of `members` should have, if `count`
-    /// are asked for.
-    pub fn page_of(&self, members: &Members, count: usize) -> usize {
-        if self.has_sets() { count.max(members.len() / PAGES) } else { count }
-    }
 }
 
 impl SetMut<'_, '_> {
@@ -70,6 +62,9 @@ impl SetMut<'_, '_> {
     }
 
     /// Removes a member. Returns true if it was there.
+    ///
+    /// In a bag and inside [`Transaction::with_lease`], removes only the copy that the lease has
+    /// added, and returns true if there was one. The member stays while another owner has a copy.
     pub fn remove(&mut self, member: &[u8]) -> Done<bool> {
         match &mut self.0 {
             Open::Collection(editor) => editor.remove(member),

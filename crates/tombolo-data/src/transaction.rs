@@ -2,6 +2,7 @@
 //!
 //! This file knows records. The files of the types add the operations on values.
 
+use crate::bag::TransactionBag;
 use crate::encoding::{CollectionType, PartKey, RESERVED};
 use crate::error::TransactionError;
 use crate::meter::{Meter, WRITE};
@@ -116,6 +117,8 @@ pub struct Transaction<'a> {
     pub(crate) writes: Option<Box<Writes>>,
     /// The meter of the work. `None` if the work has no limit.
     pub(crate) meter: Option<Meter>,
+    /// The snapshot of a bag's index, once a read has needed it.
+    pub(crate) bag: Option<Box<TransactionBag>>,
     /// The stored collection that was found last. Most commands ask for theirs more than once.
     latest: Option<Arc<dyn Collection>>,
     /// Hashes of the keys for which the meter has earned.
@@ -189,6 +192,7 @@ impl<'a> Transaction<'a> {
             is_undecided: false,
             writes,
             meter: None,
+            bag: None,
             latest: None,
             earned_for: HashTable::new(),
             lookups: 0,
@@ -334,6 +338,13 @@ impl<'a> Transaction<'a> {
         self.lookups <= 1
     }
 
+    /// Counts a read that no commit validates, so that the transaction can still tell if all its
+    /// reads show one state of the table.
+    pub(crate) fn note_unvalidated_read(&mut self) {
+        self.lookups += 1;
+        self.version.take_if(|first| Some(*first) != self.records.version());
+    }
+
     /// Returns true if an [optimistic](Self::optimistic) transaction has made all its reads before
     /// the table changed. They then show one state of it, however long the transaction took after.
     pub fn saw_one_moment(&self) -> bool {
@@ -357,7 +368,8 @@ impl<'a> Transaction<'a> {
     /// Drops the writes so far. Inside an [attempt](Self::attempt), drops only the writes of that.
     pub fn roll_back(&mut self) {
         if self.writes.as_mut().is_some_and(|writes| writes.roll_back()) {
-            // The writes that are left are applied to their collections once more.
+            // The writes that are left are applied to their collections, or their bag, once more.
+            self.bag = None;
             let _ = self.charge(WRITE * self.written() as u64, 0);
         }
     }
@@ -502,6 +514,9 @@ impl<'a> Transaction<'a> {
         let expires =
             if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires };
         writes.set(record, is_part, kind, value, expires);
+        if self.bag.is_some() {
+            self.note_bag_write(record);
+        }
         Ok(())
     }
 
@@ -527,8 +542,10 @@ impl<'a> Transaction<'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        if !self.takes_collections() {
-            return Err(TransactionError::OnlyStrings);
+        match self.start.rules.strings_only {
+            None => {}
+            Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
+            Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }
         self.with_record(part, |this, record| this.write(record, Kind::Put(None), value, expires))
     }

@@ -2,9 +2,9 @@
 
 use super::{Removed, Replica};
 use crate::atomic::RequestRef;
-use crate::client_lease::LeaseId;
 use crate::clock::Dot;
 use crate::entry::{Change, EntryRef, Mark};
+use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::store::Store;
 use crate::time::{Millis, Stamp};
@@ -45,6 +45,13 @@ impl<'a> Written<'a> {
             request,
         }
     }
+}
+
+/// Returns true if `change` adds an object to a bag, and `entry` is another owner's copy of that
+/// object. Each owner that adds an object has a copy, so the object outlasts all but the last.
+fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation) -> bool {
+    let Change::Put { value, owner, .. } = change else { return false };
+    entry.value == Some(value) && entry.owner() != owner.unwrap_or(me)
 }
 
 impl<S: Store> Replica<S> {
@@ -111,6 +118,11 @@ impl<S: Store> Replica<S> {
         Some(self.new_event(now, None, None, mark))
     }
 
+    /// Returns true if a write of the entry's key does not see the entry, and so keeps it.
+    pub fn hides_from_writers(&self, entry: &EntryRef<'_>) -> bool {
+        self.owners.hides_from_writers(entry.owner())
+    }
+
     /// Makes a write that depends on the entries of `key`.
     fn write_over_entries<'c>(
         &mut self,
@@ -128,16 +140,13 @@ impl<S: Store> Replica<S> {
             _ => None,
         };
         let Replica { me, store, delta, owners, precedence, is_bag, .. } = self;
-        // Each node that adds an object owns a copy, so the object outlasts all but the last.
-        let is_copy_of_another = |entry: &EntryRef<'_>| {
-            let Change::Put { value, owner, .. } = change else { return false };
-            entry.value == Some(value) && entry.owner() != owner.unwrap_or(*me)
-        };
         let keeps_copies = *is_bag && owners.are_watched();
         store.entries(key, &mut |entry| {
-            // Only the writes of a lease reach its grant and its term, and they see them.
-            let hidden = owners.hides(entry.owner()) && LeaseId::of_keeper(entry.owner()).is_none();
-            let stays = hidden || keeps_copies && is_copy_of_another(&entry);
+            let hidden = owners.hides_from_writers(entry.owner());
+            let stays = match change {
+                Change::Withdraw { owner } => entry.owner() != owner,
+                _ => hidden || keeps_copies && is_copy_of_another(&entry, change, *me),
+            };
             if stays && !precedence.removes_unseen(entry.mark.epoch) || spared == Some(entry.dot) {
                 // The writer does not see a hidden value, so the write keeps it. Under
                 // last-writer-wins the value is removed anyway, because every other node will
@@ -145,7 +154,7 @@ impl<S: Store> Replica<S> {
                 kept += usize::from(entry.value.is_some());
                 return;
             }
-            visible |= !hidden && entry.is_visible(now);
+            visible |= !stays && entry.is_visible(now);
             // A sibling that has expired is not the value that the writer means.
             meant = meant.max(Some((entry.is_visible(now), entry.original(), entry.mark.epoch)));
             delta.remove(Removed::of(key, &entry));
@@ -162,7 +171,7 @@ impl<S: Store> Replica<S> {
                 (expires, Some(owner), original.or(newest))
             }
             // Only the delta has changed so far, so returning leaves the table untouched.
-            Change::Delete | Change::Retract if !visible => return None,
+            Change::Delete | Change::Withdraw { .. } | Change::Retract if !visible => return None,
             Change::Reclaim { .. } if meant.is_none() => return None,
             Change::Retract => (None, None, newest),
             Change::Reclaim { deadline } => {
@@ -170,7 +179,9 @@ impl<S: Store> Replica<S> {
             }
             // A tombstone beats renewals by its stamp, so only a delete without a tombstone names
             // the original.
-            Change::Delete => (None, None, newest.filter(|_| !self.remembers_deletes())),
+            Change::Delete | Change::Withdraw { .. } => {
+                (None, None, newest.filter(|_| !self.remembers_deletes()))
+            }
         };
         let mark = Mark { epoch, owner, original, outcome: false };
         let event = self.new_event(now, change.value(), expires, mark);

@@ -52,7 +52,7 @@ impl<S: Store> Table<S> {
                     mark.original.take_if(|original| original.stamp.0 & COUNT == COUNT);
                     expires
                 }
-                Change::Delete | Change::Retract => None,
+                Change::Delete | Change::Withdraw { .. } | Change::Retract => None,
                 // No other node can have renewed the record, so its dot need not be kept.
                 Change::Reclaim { deadline } => {
                     self.content.prepare_reclaim(key, deadline);

@@ -4,20 +4,29 @@ use super::{Kind, Write, Writes};
 use tombolo_core::Incarnation;
 
 impl Writes {
-    /// Returns the writes that a later put of `record` does not replace: the last delete, and the
-    /// copies since then.
+    /// Returns the writes that a later put of `record` does not replace: the last delete of all
+    /// copies, and the puts and withdrawals since then.
     pub(crate) fn copies(&self, record: &[u8]) -> Vec<Write> {
         let Some(mut last) = self.get(record).cloned() else { return Vec::new() };
         let mut all = std::mem::take(&mut last.passing);
         all.push(last);
-        all.split_off(all.iter().rposition(|it| it.kind == Kind::Delete).unwrap_or(0))
+        let deletes_all = |it: &Write| it.kind == Kind::Delete && it.only_of.is_none();
+        all.split_off(all.iter().rposition(deletes_all).unwrap_or(0))
     }
 
-    /// Has the commit make the writes `before` ahead of the put of `record`.
+    /// Turns the delete of `record` that was just made into a withdrawal of the copy of `owner`.
+    pub(crate) fn restrict_delete(&mut self, record: &[u8], owner: Incarnation) {
+        let Some(at) = self.records.find(record) else { return };
+        let (_, write) = self.records.get_mut(at);
+        debug_assert_eq!(write.kind, Kind::Delete);
+        write.only_of = Some(owner);
+    }
+
+    /// Has the commit make the writes `before` ahead of the put or the withdrawal of `record`.
     pub(crate) fn keep_copies(&mut self, record: &[u8], mut before: Vec<Write>) {
         let Some(at) = self.records.find(record) else { return };
         let (_, write) = self.records.get_mut(at);
-        before.retain(|it| it.kind != write.kind);
+        before.retain(|it| (it.kind, it.only_of) != (write.kind, write.only_of));
         self.bytes -= write.size(record);
         write.passing = before;
         self.bytes += write.size(record);

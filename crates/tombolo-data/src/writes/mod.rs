@@ -22,6 +22,8 @@ pub(crate) struct Write {
     pub(crate) kind: Kind,
     pub(crate) value: Vec<u8>,
     pub(crate) expires: Option<Millis>,
+    /// For a delete in a bag: the owner whose copy it withdraws. `None` deletes all copies.
+    pub(crate) only_of: Option<Incarnation>,
     /// True for the record of a stream that the transaction had deleted before this write.
     pub(crate) follows_delete: bool,
     /// True if the write is not applied to the transaction's copy of its collection yet.
@@ -31,8 +33,8 @@ pub(crate) struct Write {
     /// Number of the attempt that made this write.
     attempt: usize,
     /// For a removal: the value that an earlier attempt had put. It is written all the same, so
-    /// that WATCH and notifications on every node see that the key came and went. For a put in a
-    /// bag: the [copies](Writes::copies) before it.
+    /// that WATCH and notifications on every node see that the key came and went. For a put or a
+    /// withdrawal in a bag: the [copies](Writes::copies) before it.
     passing: Vec<Write>,
 }
 
@@ -60,7 +62,11 @@ impl Write {
     pub(crate) fn change(&self, record: &[u8], owner: Option<Incarnation>) -> Change<'_> {
         let Write { ref value, expires, .. } = *self;
         match self.kind {
-            Kind::Delete => expires.map_or(Change::Delete, |deadline| Change::Reclaim { deadline }),
+            Kind::Delete => match (self.only_of, expires) {
+                (Some(owner), _) => Change::Withdraw { owner },
+                (None, Some(deadline)) => Change::Reclaim { deadline },
+                (None, None) => Change::Delete,
+            },
             Kind::Put(own) => Change::Put { value, expires, owner: own.or(owner) },
             Kind::Renew(owner, original) => {
                 // The newest sibling of a sum may be a reset, from after the deadline of its key.
@@ -359,6 +365,7 @@ impl Writes {
         write.value.clear();
         write.value.extend_from_slice(value);
         write.expires = expires;
+        write.only_of = None;
         write.attempt = self.savepoint.attempt;
         self.bytes += write.size(record);
         if let Some(keys) = &mut self.keys {

@@ -107,7 +107,6 @@ pub(super) fn scan(
     let Options { cursor, pattern, count, with_values, .. } = Options::parse(args, Some(of))?;
     let mut pattern = Pattern::new(at, pattern);
     let members = at.members(args.at(1), of)?;
-    let count = at.page_of(&members, count);
     let start = reply.len();
     let mut written = 0;
     let show = |member: Member<'_>| {

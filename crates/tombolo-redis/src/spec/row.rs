@@ -71,7 +71,7 @@ pub struct Spec {
     /// Returns the positions of keys that options name.
     find_keys: Option<fn(Args<'_>) -> Range<usize>>,
     /// Number of words from one of these keys to the next.
-    key_step: usize,
+    key_step: fn(Args<'_>) -> usize,
     store: Option<Store>,
     channels: Option<Channels>,
     needs: Needs,
@@ -116,7 +116,7 @@ pub(crate) const fn row(
         flags,
         count_at: None,
         find_keys: None,
-        key_step: 1,
+        key_step: |_| 1,
         store: None,
         channels: None,
         needs: Needs::Always([access; 2]),
@@ -175,7 +175,12 @@ impl Spec {
 
     /// Says that a value follows each of the keys that were found.
     pub(crate) const fn in_pairs(self) -> Spec {
-        Spec { key_step: 2, ..self }
+        self.keys_spaced_by(|_| 2)
+    }
+
+    /// Says that the distance between two keys that were found depends on the arguments.
+    pub(crate) const fn keys_spaced_by(self, key_step: fn(Args<'_>) -> usize) -> Spec {
+        Spec { key_step, ..self }
     }
 
     /// Says that the command writes only with an option that names a destination.
@@ -350,7 +355,8 @@ impl Spec {
         });
         let stored = self.store.into_iter().flat_map(move |store| store.positions(args));
         let found = counted.or_else(|| self.find_keys.map(|find| find(args)));
-        let found = found.unwrap_or_default().step_by(self.key_step);
+        let step = found.as_ref().map_or(1, |_| (self.key_step)(args));
+        let found = found.unwrap_or_default().step_by(step);
         self.fixed_keys().positions(args.len()).chain(found).chain(stored)
     }
 

@@ -16,7 +16,7 @@ use crate::support::{Database, TABLE, spec_of};
 
 /// Numbers of members of the large keys. Both are beyond the small encodings, and a copy of the
 /// second is beyond what [`Work::is_about`] allows.
-const SIZES: [usize; 2] = [1_200, 20_000];
+pub const SIZES: [usize; 2] = [1_200, 20_000];
 
 thread_local! {
     static ALLOCATED: Cell<usize> = const { Cell::new(0) };
@@ -42,20 +42,20 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 #[derive(Clone, Copy, Debug)]
-struct Work {
+pub struct Work {
     bytes: usize,
-    visits: usize,
+    pub visits: usize,
 }
 
 impl Work {
-    fn of(run: impl FnOnce()) -> Work {
+    pub fn of(run: impl FnOnce()) -> Work {
         let before = Work { bytes: ALLOCATED.get(), visits: visits() };
         run();
         Work { bytes: ALLOCATED.get() - before.bytes, visits: visits() - before.visits }
     }
 
     /// Allows for a higher tree, and for a page or a part of a map that happens to be built anew.
-    fn is_about(self, smaller: Work) -> bool {
+    pub fn is_about(self, smaller: Work) -> bool {
         self.bytes <= 2 * smaller.bytes + 65_536 && self.visits <= 2 * smaller.visits + 64
     }
 }

@@ -1,5 +1,6 @@
 //! The commands on a real table, without sockets.
 
+mod bags;
 mod calls;
 mod containment;
 mod costs;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::LazyLock};
 
 use tombolo_core::{Consistency, Declaration, Epochs, Incarnation, Limits, Millis, OpRef, Table};
+use tombolo_core::{Kind, OwnerDown, Sweep};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Keyspace, Meter, Order, Outbox, Pressure, Rules, Transaction, Writer};
 use tombolo_redis::{
@@ -17,6 +18,8 @@ pub static TABLE: LazyLock<CommandTable> = LazyLock::new(|| CommandTable::new([]
 
 /// The result of a blocking command that finds no element.
 pub const NOTHING: &str = "nothing";
+
+const ME: Incarnation = Incarnation(1);
 
 const NOW: Millis = Millis(1_800_000_000_000);
 
@@ -79,21 +82,39 @@ pub struct Database {
 
 impl Database {
     pub fn new() -> Database {
-        let declaration = Declaration::database(Consistency::Eventual);
-        let (store, reader) = Records::open(tombolo_store::Order::Hashed, 0);
+        Database::of(&Declaration::database(Consistency::Eventual))
+    }
+
+    /// Returns an empty table with this declaration, whose only process is up.
+    pub fn of(declaration: &Declaration) -> Database {
+        let order = match declaration.kind {
+            Kind::Bag => tombolo_store::Order::Bag,
+            _ => tombolo_store::Order::Hashed,
+        };
+        let (store, reader) = Records::open(order, 0);
         reader.set_notes_use(true);
-        let table =
-            Table::new(Incarnation(1), store, Limits::default(), &declaration, Epochs::default());
+        let mut table = Table::new(ME, store, Limits::default(), declaration, Epochs::default());
+        table.set_owners((declaration.owner_down == OwnerDown::Hide).then(|| [ME].into()));
         Database {
             table,
             reader,
-            keyspace: Keyspace::new(Rules::of(&declaration)),
+            keyspace: Keyspace::new(Rules::of(declaration)),
             room: usize::MAX,
             pressure: Pressure::None,
             now: NOW,
             meter: None,
             writes: 0,
         }
+    }
+
+    /// Shows or hides the records that belong to the process, in a table with `owner_down=hide`.
+    pub fn set_up(&mut self, is_up: bool) {
+        self.table.set_owners(Some(is_up.then_some(ME).into_iter().collect()));
+    }
+
+    /// Does one step of the table's housekeeping. Returns true if its round has more to do.
+    pub fn upkeep_step(&mut self) -> bool {
+        self.table.upkeep(self.now, self.now, Sweep::All)
     }
 
     /// Puts the time of the table `millis` ahead of the cluster time, without changing the former.

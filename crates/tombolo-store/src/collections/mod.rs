@@ -5,6 +5,8 @@
 //! consistent snapshot, and can keep it for as long as they like
 //! (`docs/decisions/members-are-rows-of-pages.md`).
 
+mod bag_index;
+mod bag_view;
 mod cleared;
 mod collection;
 mod deadlines;
@@ -17,6 +19,8 @@ mod small;
 mod stored;
 mod tree;
 
+pub(crate) use bag_index::{BagChanges, BagIndex, BagRecords, owners_in};
+pub(crate) use bag_view::BagView;
 pub(crate) use cleared::Cleared;
 pub use collection::Collection;
 pub(crate) use small::replaced as replaced_in_small;

@@ -16,6 +16,8 @@ pub(super) struct Moving {
     within: (usize, usize),
     /// The rank among the deadlines, while these are under way.
     deadlines: Option<usize>,
+    /// The place in the index of a bag, while that is under way.
+    bag: Option<(usize, usize)>,
 }
 
 impl ConcurrentStore {
@@ -39,19 +41,24 @@ impl ConcurrentStore {
         if next.is_none() {
             map.free_removed();
             self.moving.deadlines = is_collection.then_some(0);
+            self.moving.bag = is_collection.then_some((0, 0));
         }
         walk::after(is_collection, next)
     }
 
     /// Moves some pages of trees. Returns false if none is waiting.
     fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
-        let Moving { keys, within, deadlines } = &mut self.moving;
+        let Moving { keys, within, deadlines, bag } = &mut self.moving;
         if let Some(key) = keys.last() {
             let found = self.pages.get(key);
             let next =
                 found.as_deref().and_then(Slot::of).and_then(|it| it.compact(*within, compaction));
             *within = next.unwrap_or_default();
             keys.pop_if(|_| next.is_none());
+            return true;
+        }
+        if let Some((place, index)) = bag.zip(self.records.bag.as_ref()) {
+            *bag = index.lock_for_change().compact(place, compaction);
             return true;
         }
         let Some(rank) = *deadlines else { return false };

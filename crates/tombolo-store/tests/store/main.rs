@@ -1,5 +1,6 @@
 //! The record map through its public interface.
 
+mod bags;
 mod batches;
 mod captures;
 mod collections;

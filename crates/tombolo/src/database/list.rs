@@ -174,6 +174,7 @@ impl<T: DeserializeOwned + 'static> List<T> {
     ) -> Write<'static, Option<T>> {
         let op = Ok(self.place.op(edit));
         self.place.write(call, op, element, move |place, ops, options| async move {
+            options.refuse_lease()?;
             let attempt = || take(&place, &ops, options);
             let is_here = || place.raw.look(|at| at.exists(&place.key));
             let taken = match limit {

@@ -212,6 +212,7 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         let consumer = consumer.as_bytes().to_vec();
         let output = |place: &Place, result| Ok(decoded(place, &result_of(result)?));
         self.place.write(call, Ok(self.place.op(edit)), output, move |place, ops, it| async move {
+            it.refuse_lease()?;
             let attempt = || async { give(&place, &group, &consumer, &ops, it).await.map(some) };
             let next = |stream: tombolo_data::Stream| stream.group(&group)?.next_id();
             let is_here = || stored(&place, &()).ok().and_then(next).is_some();

@@ -84,14 +84,10 @@ impl RawTable {
         composite.len() + value.len()
     }
 
-    /// True if the key of a bag has any object.
-    pub(crate) fn has_objects(&self, key: &[u8]) -> bool {
-        let mut found = false;
-        self.walk_key(key, |_, _| {
-            found = true;
-            ControlFlow::Break(())
-        });
-        found
+    /// Returns the number of visible objects under the key of a bag.
+    pub(crate) fn count_objects(&self, key: &[u8]) -> usize {
+        let bag = tombolo_data::Records::bag(self.records(), &mut |_| true);
+        bag.and_then(|bag| bag.objects(key, now())).map_or(0, |objects| objects.count())
     }
 
     /// Returns the expiry of an object of a bag. `None` if the object is not there or does not

@@ -19,6 +19,7 @@ use std::borrow::Borrow;
 use std::ops::{Bound, ControlFlow};
 use std::time::Duration;
 use tombolo_data::encoding::composite;
+use tombolo_data::{AtomicOp, Edit};
 
 /// A replicated bag (`kind=bag`): any number of distinct objects under one key.
 ///
@@ -40,6 +41,7 @@ use tombolo_data::encoding::composite;
 /// let mut hall = rooms.get_all("hall")?;
 /// hall.sort();
 /// assert_eq!(hall, ["ada", "grace"]);
+/// assert_eq!(rooms.count("hall"), 2);
 /// assert!(rooms.contains_object("tower", "ada"));
 ///
 /// rooms.remove_object("hall", "grace").await?;
@@ -109,6 +111,8 @@ where
 
     /// Deletes all objects of a key that this node holds. An object that another node adds
     /// concurrently stays. If the key has no objects, nothing is sent, and there is no receipt.
+    ///
+    /// With [`Write::lease`], deletes only the copies that the lease has added.
     #[doc(alias = "delete")]
     pub fn remove<Q>(&self, key: &Q) -> Write<'static>
     where
@@ -117,11 +121,17 @@ where
     {
         let one = One::of_key(&self.table.raw, self.table.codec.lookup_key::<K, _>(key));
         let remove = self.table.call("remove");
-        remove.plain(one, |target, one| target.bag(|raw| raw.remove(&one.key)))
+        remove.plain(one, |target, one| match target.withdraws {
+            true => target.delete(&one.key),
+            false => target.bag(|raw| raw.remove(&one.key)),
+        })
     }
 
     /// Deletes one object. If it is not there, nothing is sent, and there is no receipt.
     /// That case reads all objects of the key, to find one that an older type wrote.
+    ///
+    /// With [`Write::lease`], deletes only the copy that the lease has added. The object stays
+    /// while another lease or node has a copy, and there is a receipt if the lease had one.
     pub fn remove_object<Q, W>(&self, key: &Q, object: &W) -> Write<'static>
     where
         K: EncodesAs<Q>,
@@ -167,6 +177,10 @@ where
         encoded: Result<Packed, EncodeError>,
     ) -> Write<'static> {
         self.table.call(call).each(encoded, RawTable::object_size, |target, key, object| {
+            // A lease lives in one process, so it has written no object in another form.
+            if target.withdraws {
+                return target.execute(AtomicOp::new(key, Edit::RemoveMember(object.into())));
+            }
             target.bag(|raw| {
                 let mut last = raw.remove_object(key, object)?;
                 if last.is_none() && raw.is_typed() {
@@ -188,7 +202,7 @@ where
     }
 }
 
-/// Reads: local, without a lock, without an await.
+/// Reads: local, without the lock of the table, without an await.
 impl<K, V> Bag<K, V>
 where
     K: Serialize + DeserializeOwned,
@@ -214,14 +228,26 @@ where
         objects.into_iter().collect()
     }
 
+    /// Returns the number of objects of a key. This takes logarithmic time, and is exact: expired
+    /// and hidden objects do not count.
+    ///
+    /// The first count after a lease with many objects has ended may take about 4 µs for each.
+    pub fn count<Q>(&self, key: &Q) -> usize
+    where
+        K: EncodesAs<Q>,
+        Q: Serialize + ?Sized,
+    {
+        let count = |key: &[u8]| self.table.raw.count_objects(key);
+        self.table.codec.with_key::<K, _, _>(key, count).unwrap_or(0)
+    }
+
     /// True if a key has any object.
     pub fn contains<Q>(&self, key: &Q) -> bool
     where
         K: EncodesAs<Q>,
         Q: Serialize + ?Sized,
     {
-        self.table.codec.with_key::<K, _, _>(key, |key| self.table.raw.has_objects(key))
-            == Some(true)
+        self.count(key) > 0
     }
 
     /// True if a key has this object. An object that was written with other fields, before the type

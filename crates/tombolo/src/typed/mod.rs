@@ -171,6 +171,7 @@ impl<K, V> Table<K, V> {
     /// and those of a write.
     pub fn lease(&self, term: Duration) -> Write<'static, Lease> {
         self.call("lease").write_alone(move |raw, mut options| async move {
+            options.refuse_lease()?;
             options.in_turn(&raw, || Ok(())).await?;
             Lease::take(raw, term, options.ack, options.timeout).await
         })
@@ -184,6 +185,7 @@ impl<K, V> Table<K, V> {
     /// [`WriteError::Timeout`]. The write goes on replicating.
     pub fn acknowledged(&self, receipt: Receipt) -> Write<'static> {
         self.call("acknowledged").write_alone(move |raw, it| async move {
+            it.refuse_lease()?;
             Ok(raw.acknowledged(receipt, it.ack, it.timeout).await?)
         })
     }

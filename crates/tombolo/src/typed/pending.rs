@@ -13,7 +13,8 @@ use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tombolo_core::LeaseId;
-use tombolo_data::{self as data, AtomicOp, AtomicResult, Expiry, Order, TransactionError};
+use tombolo_data::{self as data, AtomicOp, AtomicResult, Edit, Expect, Expiry};
+use tombolo_data::{Order, TransactionError};
 use tombolo_platform::timer::timeout;
 use tracing::Span;
 
@@ -29,6 +30,9 @@ pub(crate) struct Options {
     /// True if the caller has chosen an expiry, which may be none.
     has_own_expiry: bool,
     pub(super) lease: Option<LeaseId>,
+    /// True if the caller has given `lease` to this write, and not to a transaction around it.
+    /// Only then does the lease restrict a removal.
+    pub(super) has_own_lease: bool,
 }
 
 impl Options {
@@ -40,6 +44,7 @@ impl Options {
             expiry: Expiry::Default,
             has_own_expiry: false,
             lease: None,
+            has_own_lease: false,
         }
     }
 
@@ -71,10 +76,25 @@ impl Options {
         at: &mut data::Transaction<'_>,
         op: &AtomicOp,
     ) -> Result<AtomicResult, TransactionError> {
-        match self.lease {
-            None => at.apply(op),
-            Some(id) => at.with_lease(lease::USER, id, |at| at.apply(op)),
-        }
+        let Some(id) = self.lease else { return at.apply(op) };
+        at.with_lease(lease::USER, id, |at| match op.edit {
+            _ if !self.has_own_lease => at.apply(op),
+            Edit::Delete if op.expect == Expect::Anything => {
+                at.show_sets();
+                at.delete_owned(&op.key).map(|_| AtomicResult::Done(None))
+            }
+            Edit::RemoveMember(_) => {
+                at.show_sets();
+                at.apply(op)
+            }
+            Edit::Expire(_) => Err(TransactionError::LeaseUnused),
+            _ => at.apply(op),
+        })
+    }
+
+    /// Fails if the caller has given a lease to a write that has no use for one.
+    pub(crate) fn refuse_lease(&self) -> Result<(), WriteError> {
+        if self.has_own_lease { Err(TransactionError::LeaseUnused.into()) } else { Ok(()) }
     }
 
     /// Executes operations together, and waits for acknowledgements. Returns the first result.
@@ -303,8 +323,18 @@ impl<T, E> Write<'_, T, E> {
 
     /// Makes the written values end with `lease`. If that has ended, or is one of another table,
     /// a write of a value fails with [`WriteError::Invalid`], and changes nothing.
+    ///
+    /// A removal with a lease removes only what that lease has written. For example, if two chat
+    /// servers have added ada to a room with their leases, `remove_object("hall", "ada")` with the
+    /// first lease leaves her in the room. This applies to [`Bag::remove`](crate::Bag::remove),
+    /// `remove_object` and `remove_objects`, and to [`Table::remove`](crate::Table::remove),
+    /// `remove_many` and the removals of a batch. If nothing was removed, there is no receipt.
+    ///
+    /// The lease of a whole transaction only owns the values, and restricts no removal. A call that
+    /// has no use for a lease, such as `take` or `touch`, fails with [`WriteError::Invalid`].
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.options.lease = Some(lease.id());
+        self.options.has_own_lease = true;
         self
     }
 

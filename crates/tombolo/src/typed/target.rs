@@ -16,6 +16,8 @@ use tombolo_store::Spot;
 pub(super) struct Target<'t> {
     pub(super) raw: &'t RawTable,
     pub(super) expiry: Expiry,
+    /// True if removals concern only what the lease of the call has written.
+    pub(super) withdraws: bool,
     /// The operations that are executed together at the end. `None` if each is made at once.
     ops: Option<Vec<AtomicOp>>,
     /// The last write so far. A node that has it has all earlier ones.
@@ -26,8 +28,9 @@ type Done = Result<(), WriteError>;
 
 impl Target<'_> {
     #[inline]
-    fn new(raw: &RawTable, expiry: Expiry, collects: bool) -> Target<'_> {
-        Target { raw, expiry, ops: collects.then(Vec::new), last: None }
+    fn new(raw: &RawTable, options: Options, collects: bool) -> Target<'_> {
+        let Options { expiry, has_own_lease: withdraws, .. } = options;
+        Target { raw, expiry, withdraws, ops: collects.then(Vec::new), last: None }
     }
 
     /// Returns the expiry of a value that this node can write without an operation, or `None` if it
@@ -157,9 +160,9 @@ impl Call<'_> {
             let encoded = encoded?;
             encoded.arrive(&raw);
             let collects = raw.route(Order::Table) != Route::Local || options.lease.is_some();
-            let expiry = options.expiry;
+            let given = options;
             let apply = || {
-                let mut target = Target::new(&raw, expiry, collects);
+                let mut target = Target::new(&raw, given, collects);
                 apply(&mut target, &encoded).map(|()| target)
             };
             let target = options.in_turn(&raw, apply).await?;
@@ -167,7 +170,7 @@ impl Call<'_> {
         };
         self.write(data, run, move |(raw, encoded), options, within| {
             within.must_be_of(&raw);
-            let mut target = Target::new(&raw, options.expiry, true);
+            let mut target = Target::new(&raw, options, true);
             apply(&mut target, &encoded?)?;
             within.apply(&raw, &target.ops.unwrap_or_default(), options)?;
             Ok(Acked::default())

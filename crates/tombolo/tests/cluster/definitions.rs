@@ -164,6 +164,60 @@ async fn a_lease_ends_with_its_process_and_belongs_to_one_table() {
 }
 
 #[apply(simulated)]
+async fn a_removal_with_a_lease_takes_only_what_the_lease_has_added_to_a_bag() {
+    const ROOMS: Definition<'_, Bag<String, String>> =
+        Definition::new("rooms").owner_down(OwnerDown::Hide);
+    let cluster = Cluster::start(2).await;
+    let here = cluster[0].open(ROOMS).await.unwrap();
+    let there = cluster[1].open(ROOMS).await.unwrap();
+    let own = here.lease(HOUR).await.unwrap();
+    let other = there.lease(HOUR).await.unwrap();
+    for user in ["ada", "bob", "eve"] {
+        here.insert("lobby", user).lease(&own).await.unwrap();
+    }
+    there.insert("lobby", "ada").lease(&other).await.unwrap();
+    there.insert("lobby", "bob").await.unwrap();
+    for has_copy in [true, false] {
+        let acked = here.remove_object("lobby", "ada").lease(&own).await.unwrap();
+        assert_eq!(acked.receipt.is_some(), has_copy);
+        assert_eq!([here.count("lobby"), there.count("lobby")], [3, 3]);
+    }
+    here.remove("lobby").lease(&own).await.unwrap();
+    assert!(there.count("lobby") == 2 && !there.contains_object("lobby", "eve"));
+    let both = ["ada", "bob"].map(|user| ("lobby".to_owned(), user.to_owned()));
+    there.remove_objects(both).lease(&other).await.unwrap();
+    assert_eq!(here.get_all("lobby").unwrap(), ["bob"]);
+}
+
+#[apply(simulated)]
+async fn a_lease_restricts_the_removals_of_a_table_and_is_never_ignored() {
+    for consistency in [Consistency::Eventual, Consistency::Ordered] {
+        let cluster = Cluster::start(2).await;
+        let table = cluster[1].open(ONLINE.consistency(consistency)).await.unwrap();
+        let own = table.lease(HOUR).await.unwrap();
+        let other = table.lease(HOUR).await.unwrap();
+        table.insert("own", &1).lease(&own).await.unwrap();
+        table.insert("other", &1).lease(&other).await.unwrap();
+        table.remove("other").lease(&own).await.unwrap();
+        let batch = table.batch().remove("own").unwrap().remove("other").unwrap();
+        batch.write().lease(&own).await.unwrap();
+        assert_eq!([table.get("own"), table.get("other")], [Ok(None), Ok(Some(1))]);
+
+        let refused = [
+            table.take("other").lease(&own).await.err(),
+            table.touch("other", HOUR).lease(&own).await.err(),
+            table.lease(HOUR).lease(&own).await.err(),
+        ];
+        assert!(refused.iter().all(|it| matches!(it, Some(WriteError::Invalid(_)))), "{refused:?}");
+        assert_eq!((table.get("other"), table.remaining("other")), (Ok(Some(1)), None));
+
+        // The lease of a whole transaction owns its values, and does not restrict its removals.
+        table.transaction(|t| t.write(table.remove("other"))).lease(&own).await.unwrap();
+        assert_eq!(table.get("other"), Ok(None));
+    }
+}
+
+#[apply(simulated)]
 async fn a_write_sets_or_keeps_the_expiry_as_it_is_told() {
     let cluster = Cluster::start(2).await;
     let is_hour = |left: Option<Duration>| left.is_some_and(|it| HOUR / 2 < it && it <= HOUR);

@@ -11,7 +11,7 @@ use crate::{
 pub(super) fn del(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply) -> Done {
     let mut deleted = 0;
     for key in args.from(1) {
-        if at.delete(key)? {
+        if at.delete_owned(key)? {
             at.announce(b'g', "del", key);
             deleted += 1;
         }

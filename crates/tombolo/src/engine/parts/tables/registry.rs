@@ -43,8 +43,8 @@ impl Host {
         let NewTable { id, declaration, epochs, .. } = new;
         let order = match declaration.kind {
             Kind::Set => Order::Hashed,
-            // A bag reads the objects of one key as a range, so they must be adjacent.
-            Kind::OrderedSet | Kind::Bag => Order::Ordered,
+            Kind::OrderedSet => Order::Ordered,
+            Kind::Bag => Order::Bag,
         };
         let (store, records) = Records::open(order, self.scan_seed);
         let machine = Table::new(self.me, store, self.limits, declaration, epochs.clone());

@@ -1,0 +1,440 @@
+//! The index by which the objects of a bag are counted, drawn and paged without a walk.
+//!
+//! Each object of a bag is a record of its own, and it can vanish without a write: it expires, or
+//! its owner is hidden. So no counter could answer `SCARD`. Instead, the index keeps the objects of
+//! each key sorted by their *deadline*: the latest expiry among the copies whose owner is shown.
+//! For example, if ada, bob and eve have the deadlines 10, 20 and never, then the objects that are
+//! visible at time 15 are the ranks 1 and 2. The trees know ranks, so a count is two searches. The
+//! index contains no current time, so neither an expiry nor a clock that is set back changes it.
+//!
+//! When an owner is hidden or shown, all its records must be indexed again. A lease may have
+//! 10,000, which is too many for one step under the table's lock. The owner is therefore only
+//! queued, and the queue is worked off in steps: one at once, the others by the table's
+//! housekeeping, or by the next reader that needs the index.
+//!
+//! Invariant: a reader gets a snapshot only while the queue is empty, so it never sees a stale
+//! index. The trees are persistent, so a snapshot costs four pointers.
+
+use super::rows::Rows;
+use super::tree::Tree;
+use crate::heap::Compaction;
+use crate::page::{Address, Kind, Row, RowRef, Spot};
+use crate::visits::note_visits;
+use arc_swap::ArcSwapOption;
+use foldhash::fast::RandomState;
+use indexmap::IndexMap;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+use tombolo_core::{EntryRef, Incarnation, Millis, Store, VisibleOwners};
+use tombolo_data::encoding::{Bytes, Lifetime, composite};
+use tombolo_data::{Objects, ShownObject};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Number of records that are indexed while the lock of the index is held once.
+const REINDEX_STEP: usize = 256;
+
+/// Number of bytes of a deadline or a hash in the name of a row.
+const NUMBER_LEN: usize = size_of::<u64>();
+
+/// The records of a bag as readers see them, from which the index is derived.
+pub(crate) trait BagRecords: Send + Sync {
+    /// Returns the owners whose records are shown, or `None` if the table hides none.
+    fn owners(&self) -> Option<Arc<VisibleOwners>>;
+
+    /// Calls `see` with each committed entry of a record, hidden and expired ones too.
+    fn entries(&self, record: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
+
+    /// Returns the value that the table's policy chooses among the visible entries of a record.
+    fn chosen_value(&self, record: &[u8], now: Millis) -> Option<Vec<u8>>;
+
+    /// Returns the form in which the bag stores its objects.
+    fn form(&self) -> Objects;
+}
+
+/// The sorted views of a bag's objects. An object without a shown copy is only in `by_owner`.
+#[derive(Clone, Default)]
+pub(crate) struct BagTrees {
+    /// The objects by key, deadline and identity.
+    by_deadline: Tree,
+    /// The same objects by key, hash of the identity, and identity. A renewal does not move an
+    /// object here, so scans use this order. The expiry of a row is the object's deadline. Its
+    /// value is empty if the object's is, else a byte for [`ShownObject::has_conflict`] and then
+    /// the object's value.
+    by_hash: Tree,
+    /// The keys of these objects, by their latest deadline.
+    keys: Tree,
+    /// For each owner, the records in which it has a copy.
+    by_owner: Tree,
+}
+
+/// A key of a bag, in the form in which the rows of its objects begin.
+pub(super) struct BagKey {
+    /// The cursor at which a scan of the keys meets this key. It is the same on every node.
+    order: u64,
+    /// The common prefix of the key's records.
+    prefix: Vec<u8>,
+}
+
+impl BagKey {
+    pub(super) fn new(key: &[u8]) -> BagKey {
+        let mut prefix = Vec::with_capacity(key.len() + composite::END_LEN);
+        composite::prefix(&mut prefix, key);
+        BagKey { order: xxh3_64(key) >> 2, prefix }
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
+    /// Returns the name of an object's row. `number` is its deadline or its hash.
+    pub(super) fn row_name(&self, number: u64, identity: &[u8]) -> Bytes<'static> {
+        let mut name = Bytes::with_numbers(&self.prefix, [number]);
+        name.extend(identity);
+        name
+    }
+
+    pub(super) fn spot<'n>(&self, name: &'n [u8]) -> Spot<'n> {
+        Spot { order: self.order, name }
+    }
+
+    /// Returns the number and the identity in a row, or `None` if the row is of another key.
+    pub(super) fn parse_row<'a>(&self, row: RowRef<'_, 'a>) -> Option<(u64, Bytes<'a>)> {
+        let name = row.name();
+        let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
+        let number = u64::from_be_bytes(*number);
+        Some((number, name.skipped(self.prefix.len() + NUMBER_LEN)))
+    }
+}
+
+fn insert(tree: &mut Tree, spot: Spot<'_>, expires: Option<Millis>, value: &[u8]) {
+    tree.put(&Address::in_index(spot), &mut [Row::in_index(spot, expires, value)], &mut |_| ());
+}
+
+fn remove(tree: &mut Tree, spot: Spot<'_>) {
+    tree.put(&Address::in_index(spot), &mut [], &mut |_| ());
+}
+
+/// Returns the deadline in a row of [`BagTrees::by_hash`].
+pub(super) fn deadline_of(row: RowRef<'_, '_>) -> Millis {
+    row.expires().unwrap_or(Lifetime::NEVER)
+}
+
+impl BagTrees {
+    pub(super) fn by_deadline(&self) -> Rows<'_> {
+        Rows::in_tree(Kind::Index, &self.by_deadline)
+    }
+
+    pub(super) fn by_hash(&self) -> Rows<'_> {
+        Rows::in_tree(Kind::Index, &self.by_hash)
+    }
+
+    pub(super) fn keys(&self) -> Rows<'_> {
+        Rows::in_tree(Kind::Index, &self.keys)
+    }
+
+    /// Returns the average memory that an object takes in the index, in bytes.
+    pub(super) fn bytes_per_object(&self) -> usize {
+        (self.by_deadline.bytes() + self.by_hash.bytes()) / self.by_hash.len().max(1)
+    }
+
+    /// Returns the rank in `by_deadline` behind the last object of a key.
+    pub(super) fn end_of(&self, key: &BagKey) -> usize {
+        // A prefix ends with a zero byte, and is the prefix of no other key.
+        let behind = Bytes::joined(&key.prefix[..key.prefix.len() - 1], &[1]);
+        self.by_deadline().rank(key.spot(&behind))
+    }
+
+    /// Returns the ranks in `by_deadline` of the objects of a key that are visible at `now`.
+    pub(super) fn visible_ranks(&self, key: &BagKey, now: Millis) -> Range<usize> {
+        let first = key.row_name(now.0.saturating_add(1), &[]);
+        self.by_deadline().rank(key.spot(&first))..self.end_of(key)
+    }
+
+    /// Returns the latest deadline among the objects of a key, if it has any.
+    pub(super) fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
+        let deadline = |row: RowRef<'_, '_>| key.parse_row(row).map(|(number, _)| Millis(number));
+        self.by_deadline().range_back(0..self.end_of(key), deadline).next()?
+    }
+
+    /// Returns the records in which `owner` has a copy, from the record `first` on.
+    pub(super) fn records_of(
+        &self,
+        owner: Incarnation,
+        first: &[u8],
+    ) -> impl Iterator<Item = Bytes<'_>> + use<'_> {
+        let rows = Rows::in_tree(Kind::Index, &self.by_owner);
+        let start = rows.rank(Spot { order: owner.0, name: first });
+        let all = rows.range(start..rows.len(), |row| (row.order(), row.name()));
+        all.map_while(move |(order, record)| (order == owner.0).then_some(record))
+    }
+
+    /// Sets what readers see of the object in `record`. This is the only function that changes
+    /// `by_deadline`, `by_hash` and `keys`.
+    pub(super) fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>) {
+        let Some((name, identity)) = composite::decode(record) else { return };
+        let key = BagKey::new(&name);
+        let hashed = key.row_name(xxh3_64(identity), identity);
+        let stored = shown.filter(|it| !it.value.is_empty());
+        let value = stored.map(|it| Bytes::joined(&[u8::from(it.has_conflict)], it.value));
+        let value = value.unwrap_or_default();
+        let old = self.by_hash().get(key.spot(&hashed), |row| {
+            (deadline_of(row), *row.value().unwrap_or_default() == *value)
+        });
+        let deadline = shown.map(|it| it.deadline);
+        if old == deadline.map(|deadline| (deadline, true)) {
+            return;
+        }
+        match deadline {
+            Some(deadline) => {
+                let expires = Some(deadline).filter(|it| *it != Lifetime::NEVER);
+                insert(&mut self.by_hash, key.spot(&hashed), expires, &value);
+            }
+            None => remove(&mut self.by_hash, key.spot(&hashed)),
+        }
+        let old_deadline = old.map(|(deadline, _)| deadline);
+        if old_deadline == deadline {
+            return;
+        }
+        let last_before = self.last_deadline(&key);
+        if let Some(at) = old_deadline {
+            remove(&mut self.by_deadline, key.spot(&key.row_name(at.0, identity)));
+        }
+        if let Some(at) = deadline {
+            insert(&mut self.by_deadline, key.spot(&key.row_name(at.0, identity)), None, &[]);
+        }
+        // Only the object that expires last can shorten the life of its key.
+        let may_shorten = old_deadline == last_before && deadline < last_before;
+        let last = if may_shorten { self.last_deadline(&key) } else { last_before.max(deadline) };
+        if last == last_before {
+            return;
+        }
+        if let Some(at) = last_before {
+            remove(&mut self.keys, Spot { order: at.0, name: &name });
+        }
+        if let Some(at) = last {
+            insert(&mut self.keys, Spot { order: at.0, name: &name }, None, &[]);
+        }
+    }
+}
+
+/// The trees of a bag, and the work that is left to bring them up to date.
+#[derive(Clone, Default)]
+pub(crate) struct BagState {
+    trees: BagTrees,
+    /// The owners that were hidden or shown, each with the first record that is not indexed again.
+    queued: BTreeMap<Incarnation, Box<[u8]>>,
+}
+
+/// Calls the given function with each entry of one record.
+pub(crate) type Entries<'e> = &'e dyn Fn(&mut dyn FnMut(EntryRef<'_>));
+
+/// Returns the owners that have a value among `entries`, in ascending order.
+pub(crate) fn owners_in(entries: Entries<'_>) -> Vec<Incarnation> {
+    let mut owners = Vec::new();
+    entries(&mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
+    owners.sort_unstable();
+    owners.dedup();
+    owners
+}
+
+impl BagState {
+    /// Follows a write of `record`, which had copies of the owners `before` and now has `entries`.
+    pub(crate) fn update(
+        &mut self,
+        record: &[u8],
+        before: &[Incarnation],
+        entries: Entries<'_>,
+        visible: Option<&VisibleOwners>,
+    ) {
+        let after = owners_in(entries);
+        for owner in before.iter().filter(|owner| after.binary_search(owner).is_err()) {
+            remove(&mut self.trees.by_owner, Spot { order: owner.0, name: record });
+        }
+        for owner in after.iter().filter(|owner| before.binary_search(owner).is_err()) {
+            insert(&mut self.trees.by_owner, Spot { order: owner.0, name: record }, None, &[]);
+        }
+        self.refresh(record, entries, visible);
+    }
+
+    /// Indexes `record` by those of its copies whose owner is `visible`. This is idempotent.
+    fn refresh(&mut self, record: &[u8], entries: Entries<'_>, visible: Option<&VisibleOwners>) {
+        let mut deadline = None;
+        let mut newest = None;
+        let mut value = Vec::new();
+        let mut has_conflict = false;
+        entries(&mut |entry| {
+            let is_shown = visible.is_none_or(|owners| owners.contains(entry.owner()));
+            let Some(own) = entry.value.filter(|_| is_shown) else { return };
+            has_conflict |= newest.is_some() && own != value.as_slice();
+            deadline = deadline.max(Some(entry.expires.unwrap_or(Lifetime::NEVER)));
+            if Some(entry.recency()) > newest {
+                newest = Some(entry.recency());
+                own.clone_into(&mut value);
+            }
+        });
+        let shown = deadline.map(|deadline| ShownObject { deadline, value: &value, has_conflict });
+        self.trees.set(record, shown);
+    }
+
+    /// Queues owners that were hidden or shown, and does the first step of indexing their records.
+    pub(crate) fn follow_owners(&mut self, turned: &[Incarnation], records: &dyn BagRecords) {
+        for owner in turned {
+            if self.trees.records_of(*owner, &[]).next().is_some() {
+                self.queued.insert(*owner, Box::default());
+            }
+        }
+        self.reindex(records, REINDEX_STEP);
+    }
+
+    /// Indexes up to `most` records of the queued owners again. Returns the work that was done, in
+    /// records.
+    fn reindex(&mut self, records: &dyn BagRecords, most: usize) -> usize {
+        if self.queued.is_empty() {
+            return 0;
+        }
+        let visible = records.owners();
+        let mut done = 0;
+        while done < most
+            && let Some((owner, first)) = self.queued.pop_first()
+        {
+            let rest = self.trees.records_of(owner, &first).take(most - done + 1);
+            let mut names: Vec<Box<[u8]>> = rest.map(|record| Box::from(&*record)).collect();
+            if names.len() > most - done {
+                self.queued.extend(names.pop().map(|next| (owner, next)));
+            }
+            for record in &names {
+                self.refresh(record, &|see| records.entries(record, see), visible.as_deref());
+            }
+            done += names.len().max(1);
+        }
+        note_visits(done);
+        done
+    }
+
+    /// Does what [`Tree::compact`] describes, for one tree after the other. `place` is the number
+    /// of a tree and a rank in that tree.
+    pub(crate) fn compact(
+        &mut self,
+        (number, rank): (usize, usize),
+        compaction: &mut Compaction,
+    ) -> Option<(usize, usize)> {
+        let BagTrees { by_deadline, by_hash, keys, by_owner } = &mut self.trees;
+        let tree = [by_deadline, by_hash, keys, by_owner].into_iter().nth(number)?;
+        Some(tree.compact(rank, compaction).map_or((number + 1, 0), |next| (number, next)))
+    }
+}
+
+/// The changes that an open batch has made to a bag.
+#[derive(Default)]
+pub(crate) struct BagChanges {
+    /// The changed records, each with the owners that had a copy before the batch.
+    records: IndexMap<Box<[u8]>, Vec<Incarnation>, RandomState>,
+    /// The owners that the batch hides or shows.
+    turned: Vec<Incarnation>,
+    /// For a large batch, the state of the index after its changes.
+    prepared: Option<BagState>,
+}
+
+impl BagChanges {
+    /// Notes that the batch changes `record`, which has copies of the owners `before` until now.
+    pub(crate) fn note_record(&mut self, record: &[u8], before: Vec<Incarnation>) {
+        self.records.entry(record.into()).or_insert(before);
+    }
+
+    /// Notes that the batch hides or shows these owners.
+    pub(crate) fn note_owners(&mut self, turned: &[Incarnation]) {
+        self.turned.extend(turned);
+    }
+
+    /// Applies the changes of a large batch to a copy of `index`, so that readers need not wait for
+    /// them. `store` has the open batch.
+    ///
+    /// The copy uses the owners from before the batch, which [`BagChanges::apply`] corrects. It
+    /// lacks the records that readers index meanwhile, but their owners are still queued in it.
+    pub(crate) fn prepare(
+        &mut self,
+        index: &BagIndex,
+        records: &dyn BagRecords,
+        store: &dyn Store,
+    ) {
+        if self.records.len() <= REINDEX_STEP {
+            return;
+        }
+        let mut state = index.state.lock().clone();
+        let visible = records.owners();
+        for (record, before) in mem::take(&mut self.records) {
+            state.update(&record, &before, &|see| store.entries(&record, see), visible.as_deref());
+        }
+        self.prepared = Some(state);
+    }
+
+    /// Applies the changes to the index, once readers see them in `records`. Returns a replaced
+    /// state, for the caller to drop when it has released the lock.
+    pub(crate) fn apply(self, state: &mut BagState, records: &dyn BagRecords) -> Option<BagState> {
+        let replaced = self.prepared.map(|prepared| mem::replace(state, prepared));
+        let visible = records.owners();
+        for (record, before) in &self.records {
+            state.update(record, before, &|see| records.entries(record, see), visible.as_deref());
+        }
+        if !self.turned.is_empty() {
+            state.follow_owners(&self.turned, records);
+        }
+        replaced
+    }
+}
+
+/// The index of one bag, which its writer and its readers share.
+#[derive(Default)]
+pub(crate) struct BagIndex {
+    /// Lock order: the table's lock, this one, the lock of a large collection.
+    state: Mutex<BagState>,
+    /// The snapshot that readers get without the lock.
+    ///
+    /// Invariant: this is `Some` only while it agrees with what readers see in the map.
+    published: ArcSwapOption<BagTrees>,
+}
+
+impl BagIndex {
+    /// Locks the index for a change. Lock it before readers can see the change in the map.
+    pub(crate) fn lock_for_change(&self) -> MutexGuard<'_, BagState> {
+        let state = self.state.lock();
+        // Without a snapshot that shares them, the pages of the trees are changed in place.
+        if self.published.load().is_some() {
+            self.published.store(None);
+        }
+        state
+    }
+
+    /// Indexes up to `most` records of the queued owners again. Returns true if more are left.
+    pub(crate) fn reindex_step(&self, records: &dyn BagRecords, most: usize) -> bool {
+        // Nothing is published while an owner is queued.
+        let mut state = self.state.lock();
+        state.reindex(records, most.min(REINDEX_STEP));
+        !state.queued.is_empty()
+    }
+
+    /// Does what [`Records::bag`](tombolo_data::Records::bag) describes.
+    pub(super) fn snapshot(
+        &self,
+        records: &dyn BagRecords,
+        may_go_on: &mut dyn FnMut(usize) -> bool,
+    ) -> Option<Arc<BagTrees>> {
+        if let Some(published) = self.published.load_full() {
+            return Some(published);
+        }
+        let mut state = self.state.lock();
+        while !state.queued.is_empty() {
+            let done = state.reindex(records, REINDEX_STEP);
+            // The fair unlock lets a waiting writer in between two steps.
+            if !MutexGuard::unlocked_fair(&mut state, || may_go_on(done)) {
+                return None;
+            }
+        }
+        let trees = Arc::new(state.trees.clone());
+        self.published.store(Some(Arc::clone(&trees)));
+        Some(trees)
+    }
+}

@@ -1,0 +1,90 @@
+//! The index of a bag, beside a writer and with concurrent versions of an object.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use tombolo_core::{Dot, EntryRef, Incarnation, Mark, Millis, Stamp, Store};
+use tombolo_data::{BagSnapshot, Objects, Records as _};
+use tombolo_store::{Order, Reader, Records, Shown, View};
+
+const NOW: Millis = Millis(1_000);
+
+fn event(origin: u64, seq: u64, value: &[u8]) -> EntryRef<'_> {
+    let dot = Dot { origin: Incarnation(origin), seq };
+    EntryRef { dot, stamp: Stamp(seq), mark: Mark::default(), expires: None, value: Some(value) }
+}
+
+fn record(number: u64) -> Vec<u8> {
+    Objects(None).place(b"room", &number.to_be_bytes()).0
+}
+
+fn snapshot(reader: &Reader) -> Box<dyn BagSnapshot> {
+    reader.bag(&mut |_| true).expect("the table is a bag")
+}
+
+fn count(bag: &dyn BagSnapshot) -> usize {
+    bag.objects(b"room", NOW).map_or(0, |objects| objects.count())
+}
+
+#[test]
+fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
+    let (mut store, reader) = Records::open(Order::Bag, 0);
+    let is_done = AtomicBool::new(false);
+    // Small batches change the index in place, and large ones change a copy.
+    let ends = [2, 4, 2_004, 2_006, 2_600, 2_602];
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                let has = |end: &u64| reader.get(&record(end - 1), || NOW).is_some();
+                let at_least = ends.into_iter().rfind(has).unwrap_or(0);
+                let counted = count(&*snapshot(&reader)) as u64;
+                assert!(counted >= at_least && (counted == 0 || ends.contains(&counted)));
+            }
+        });
+        let mut first = 0;
+        for end in ends {
+            store.begin();
+            (first..end)
+                .for_each(|it| store.replace(&record(it), &[], Some(event(1, it + 1, b""))));
+            store.commit();
+            first = end;
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    let before = snapshot(&reader);
+    (0..2_602).for_each(|number| store.exchange(&record(number), &mut |_| true, None));
+    assert_eq!(count(&*before), 2_602, "a snapshot does not change");
+    let emptied = snapshot(&reader);
+    assert_eq!([count(&*emptied), emptied.keys(Millis(0))], [0, 0]);
+    emptied.records_of(Incarnation(1), b"room", &mut |_| panic!("the owner has a record"));
+}
+
+/// A policy that identifies an object by its first byte, and chooses the oldest version.
+struct OldestVersion;
+
+impl View for OldestVersion {
+    fn view(&self, _: &[u8], _: &[EntryRef<'_>]) -> Shown {
+        Shown::Sibling(0)
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        Some(Objects(Some(Arc::new(|object: &[u8]| Some(object[..1].to_vec())))))
+    }
+}
+
+#[test]
+fn a_bag_with_a_second_key_lists_the_version_that_its_policy_chooses() {
+    let (mut store, reader) = Records::open(Order::Bag, 0);
+    reader.set_view(Arc::new(OldestVersion));
+    let form = OldestVersion.objects().unwrap();
+    for (origin, object) in [(1, b"a1"), (2, b"a2"), (3, b"b1")] {
+        let (record, value) = form.place(b"room", object);
+        store.replace(&record, &[], Some(event(origin, origin, value)));
+    }
+    let objects = snapshot(&reader).objects(b"room", NOW).unwrap();
+    let listed = || objects.range(0..9).map(|it| it.name().to_vec()).collect::<Vec<_>>();
+    assert_eq!(listed(), [b"a1", b"b1"]);
+    assert!(objects.get(b"a1").is_some() && objects.get(b"a2").is_none());
+    store.exchange(&form.place(b"room", b"a1").0, &mut |_| true, None);
+    assert_eq!(listed().len(), 2, "a snapshot lists all objects that it has counted");
+}
