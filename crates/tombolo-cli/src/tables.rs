@@ -21,6 +21,9 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
     let mut body = json!(declared);
     body["kind"] = json!(args.kind);
     body["encoding"] = json!(args.encoding);
+    if let Some(index) = args.index {
+        body["index"] = json!(index);
+    }
     declare(api, "tables/create", &args.table, body)
 }
 
@@ -44,7 +47,8 @@ fn declare(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
     body["name"] = json!(name);
     let table: TableStatus = api.parsed(&api.post(path, &body)?)?;
     let epoch = if table.epoch > 0 { format!(" epoch={}", table.epoch) } else { String::new() };
-    print_line(format!("table {}: {}{epoch}", table.name, table.declaration));
+    let index = body.get("index").map(|index| format!(" index={index}")).unwrap_or_default();
+    print_line(format!("table {}: {}{epoch}{index}", table.name, table.declaration));
     Ok(ExitCode::SUCCESS)
 }
 

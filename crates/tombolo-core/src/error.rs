@@ -28,8 +28,9 @@ impl DeclarationMismatch {
         if self.theirs.can_become(&self.ours) {
             "declare it the same way on both, or alter it (node.admin().alter, tombolo alter)"
         } else if self.theirs.encoding != self.ours.encoding {
-            "Rust types (Table, Bag) and bytes (Database, Definition::plain, Redis clients) \
-             cannot share a table: open it as it was created, or give it another name"
+            "one has Rust values, and the other has bytes as Redis clients write them: open it as \
+             it was created (Definition::plain for bytes, ENCODING typed for Rust values), or give \
+             it another name"
         } else {
             "declare it the same way on both, or give it another name"
         }
@@ -151,6 +152,18 @@ pub enum AdminError {
     /// The table has leases of clients, whose hidden records would be shown.
     #[error("table {0:?} has leases, which need owner_down=hide; revoke them, or let them end")]
     Leases(String),
+    /// `owner_down=hide` would hide records at once, and delete those of restarted nodes for good.
+    #[error(
+        "owner_down=hide would lose {records} of the records of table {table:?}, because the nodes \
+         that wrote them are down or have restarted; write these records again or delete them \
+         first, or create another table"
+    )]
+    AbsentOwners {
+        /// The name of the table.
+        table: String,
+        /// The number of records whose owner is not up.
+        records: u64,
+    },
     /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),

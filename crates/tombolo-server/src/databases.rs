@@ -3,6 +3,10 @@
 //! Number 0 is the table `default`, and 7 is `db7`, unless another table was given the number.
 //! The log of the strict tables has their numbers, and overrules all else. The other assigned
 //! numbers are stored in a replicated table, so that every node knows them.
+//!
+//! Client libraries send `SELECT 4` as soon as they connect, which creates `db4`. That must not
+//! keep a program from creating its table with the number 4 afterwards. So a number is free until
+//! its default table has had a write, and an unwritten default table counts as absent.
 
 use std::time::Duration;
 
@@ -22,6 +26,9 @@ pub(crate) const SETTINGS: &str = "tombolo:settings";
 /// Table of the users and their rights.
 pub(crate) const USERS: &str = "tombolo:users";
 
+/// Interval at which a node that does not know the table of a database checks again.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Returns the default table name for a database number. An assigned number overrides this name.
 pub(crate) fn usual_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
@@ -30,6 +37,28 @@ pub(crate) fn usual_name(database: u8) -> String {
 /// Returns the database number whose default table has this name.
 pub(crate) fn usual_number(name: &str) -> Option<u8> {
     (0..DATABASES).find(|number| usual_name(*number) == name)
+}
+
+/// Returns true if `table` is the default table of `number`, and has had no write. The number can
+/// then still be given to another table. Database 0 is never given away.
+pub(crate) fn is_placeholder(table: &RawTable, number: u8) -> bool {
+    number > 0 && !table.was_written() && table.name() == usual_name(number)
+}
+
+/// Returns true if this node knows all assigned database numbers. Before it has joined its
+/// cluster, a number could resolve to the wrong table.
+pub(crate) fn knows_numbers(node: &Node) -> bool {
+    node.has_joined() && node.raw_table(NUMBERS).is_none_or(|it| it.is_writable())
+}
+
+/// Waits until [`knows_numbers`] is true. Returns false after a timeout.
+pub(crate) async fn wait_for_numbers(node: &Node) -> bool {
+    let known = async {
+        while !knows_numbers(node) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, known).await.is_ok()
 }
 
 /// Opens a numbered database, or creates it. An existing table keeps its declaration.

@@ -9,6 +9,8 @@ use tombolo::raw::RawTable;
 use tombolo::{
     Consistency, CreateError, Declaration, Encoding, Evict, Kind, Merge, Node, OwnerDown, Policy,
 };
+use tombolo_redis::DATABASES;
+use tombolo_redis::acl::OWN_TABLES;
 
 use crate::time::unix_millis;
 
@@ -22,6 +24,53 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// Interval at which a strict table is looked for while it is being created.
 const ASKING: Duration = Duration::from_millis(10);
+
+/// A valid request for a table: from `TOMBOLO CREATE`, from HTTP, or from the configuration.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TableSpec {
+    name: String,
+    declaration: Declaration,
+    number: Option<u8>,
+}
+
+impl TableSpec {
+    /// Describes a table. With a `number` from 1 to 15, Redis clients get it by `SELECT number`.
+    ///
+    /// # Errors
+    ///
+    /// A text for the user, if the name, the declaration or the number is invalid.
+    pub fn new(name: &str, declaration: Declaration, number: Option<u8>) -> Result<Self, String> {
+        check_name(name)?;
+        declaration.check().map_err(|error| error.to_string())?;
+        declaration.ttl_millis().map(check_ttl).transpose()?;
+        if number.is_some_and(|number| !(1..DATABASES).contains(&number)) {
+            return Err(format!("the index is a number from 1 to {}", DATABASES - 1));
+        }
+        if name.starts_with(OWN_TABLES) && number.is_some() {
+            return Err("the server's own tables have no number; SELECT them by name".to_owned());
+        }
+        Ok(TableSpec { name: name.to_owned(), declaration, number })
+    }
+
+    /// Returns the name of the table.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the settings of the table.
+    pub fn declaration(&self) -> &Declaration {
+        &self.declaration
+    }
+
+    /// Returns the database number that the table gets, if any.
+    pub fn number(&self) -> Option<u8> {
+        self.number
+    }
+}
+
+/// The error for a request that alters the database number of a table.
+pub(crate) const INDEX_NOT_ALTERED: &str =
+    "CREATE gives a table its INDEX, also one that is there already";
 
 /// A field of a declaration that clients give as a word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,15 +117,13 @@ impl DeclarationChanges {
         Ok(())
     }
 
-    /// The declaration of a new table. Its usual policy is that of the numbered databases, so that
-    /// it takes the same commands.
+    /// The declaration of a new table. By default it takes the commands of a numbered database.
     pub(crate) fn declaration(self) -> Declaration {
         let ttl = self.ttl.map(Duration::from_millis);
         let max_memory = self.max_memory;
-        let usual = Declaration::database(Consistency::Eventual);
         // `over` treats 0 as "remove the limit". A new table has no limit to remove, so the 0 is
         // kept and refused later.
-        Declaration { ttl, max_memory, ..self.over(usual) }
+        Declaration { ttl, max_memory, ..self.over(Declaration::default()) }
     }
 
     /// Applies the changes to an existing declaration. The kind is applied too, although
@@ -118,7 +165,7 @@ fn policy(word: &str) -> Result<Policy, UnknownWord> {
 
 /// Refuses names that SELECT could not address, and names with spaces, which would break the
 /// one-line formats of INFO.
-pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
+fn check_name(name: &str) -> Result<(), &'static str> {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte);
     if !(1..=100).contains(&name.len()) || !name.bytes().all(fits) {
         return Err("a table name consists of 1 to 100 letters, digits and characters of '-_.:'");
@@ -140,6 +187,12 @@ pub(crate) fn check_ttl(millis: u64) -> Result<u64, String> {
     } else {
         Err(format!("a TTL of {millis} ms is too long; use a shorter one"))
     }
+}
+
+/// Returns the declaration of the server's own tables. The policy is `last_writer_wins`, so that a
+/// deleted user stays deleted although another node has changed it earlier in a partition.
+pub(crate) fn own_declaration() -> Declaration {
+    Declaration::last_writer_wins()
 }
 
 /// Refuses a new table while the memory is full: even an empty table takes about 40 KB.

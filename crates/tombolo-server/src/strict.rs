@@ -5,25 +5,9 @@ use tombolo::raw::Reservation;
 use tombolo::{Declaration, Node, WriteError};
 use tombolo_redis::DATABASES;
 
-use crate::databases::{NUMBERS, recorded, table_name, usual_name, usual_number};
-use crate::declare::{PATIENCE, declare};
+use crate::databases::{NUMBERS, is_placeholder, recorded, table_name, usual_name, usual_number};
+use crate::declare::{PATIENCE, declare, own_declaration};
 use crate::operate::{OperationError, check_not_strict};
-
-/// Creates a table unless it exists. `is_fixed` says if the settings keep a number for strict
-/// tables.
-pub(crate) async fn create_of_any_level(
-    node: &Node,
-    name: &str,
-    declaration: Declaration,
-    is_fixed: impl Fn(u8) -> bool,
-) -> Result<(), OperationError> {
-    if declaration.is_strict() {
-        return create(node, name, &declaration, None).await;
-    }
-    check_name(node, name, &declaration, is_fixed)?;
-    declare(node, name, declaration, PATIENCE).await?;
-    Ok(())
-}
 
 /// Creates a strict table unless it exists, and gives it a number, in one step. A table such as
 /// `db7` gets its number by itself.
@@ -106,11 +90,24 @@ pub(crate) fn check_name(
     check_not_strict(node, number)
 }
 
-/// Refuses a number whose clients use another table than `name`.
+/// Refuses a number whose clients use another table than `name`. A number that they have only
+/// selected is still free.
 pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), OperationError> {
     let owner = table_name(node, number);
-    if owner == name || owner == usual_name(number) && node.raw_table(&owner).is_none() {
+    if owner == name {
         return Ok(());
+    }
+    match node.raw_table(&owner) {
+        None if owner == usual_name(number) => return Ok(()),
+        Some(table) if is_placeholder(&table, number) => {
+            // Before its initial sync, this node cannot tell whether the table was written.
+            let loading = || format!("this node is still loading {owner}; try again");
+            return table
+                .is_writable()
+                .then_some(())
+                .ok_or_else(|| OperationError::not_yet(loading()));
+        }
+        _ => {}
     }
     Err(OperationError::Conflict(format!(
         "database {number} is the table {owner}: choose another number, or run `tombolo drop \
@@ -161,7 +158,7 @@ pub(crate) async fn record_numbers(node: &Node) -> Result<(), OperationError> {
         let logged = node.admin().strict_table_of(number);
         let present = recorded(node, number).unwrap_or_else(|| usual_name(number));
         let Some(name) = logged.filter(|name| *name != present) else { continue };
-        let numbers = declare(node, NUMBERS, Declaration::last_writer_wins(), PATIENCE).await?;
+        let numbers = declare(node, NUMBERS, own_declaration(), PATIENCE).await?;
         numbers.accept_writes_when_full();
         numbers.insert(number.to_string().as_bytes(), name.as_bytes(), None)?;
     }

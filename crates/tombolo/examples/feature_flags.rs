@@ -7,7 +7,7 @@
 
 mod common;
 
-use tombolo::Table;
+use tombolo::{Definition, Policy, Table};
 
 /// The percentage of the users who see a feature, by its name.
 type Flags = Table<String, u8>;
@@ -20,7 +20,9 @@ fn is_on(flags: &Flags, name: &str, user: u64) -> bool {
 #[tokio::main]
 async fn main() -> common::Result<()> {
     let node = common::start().await?;
-    let flags: Flags = node.open::<Table<_, _>>("flags").await?;
+    // After a partition, the later change of a flag stays, even if that is its removal.
+    let definition = Definition::new("flags").policy(Policy::LastWriterWins);
+    let flags: Flags = node.open::<Table<_, _>>(definition).await?;
 
     println!("type `NAME PERCENT` to set a flag, or `NAME` to try it");
     for line in std::io::stdin().lines() {

@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 use axum::routing::{get, post};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tombolo::Table;
+use tombolo::{Definition, Policy, Table};
 
 #[derive(Serialize, Deserialize)]
 struct Session {
@@ -56,7 +56,10 @@ async fn main() -> common::Result<()> {
     let service = Router::new()
         .route("/sessions", post(log_in))
         .route("/sessions/{token}", get(look_up).delete(log_out))
-        .with_state(node.open::<Table<_, _>>("sessions").await?);
+        .with_state(
+            node.open::<Table<_, _>>(Definition::new("sessions").policy(Policy::LastWriterWins))
+                .await?,
+        );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     println!("serving http://{}", listener.local_addr()?);
     Ok(axum::serve(listener, service).await?)

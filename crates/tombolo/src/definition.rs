@@ -1,8 +1,16 @@
 //! Definitions of tables, and the one call that opens them.
+//!
+//! A table is shared with other programs, with Redis clients and with the configuration file, and
+//! any of them may have created it. So a [`Definition`] remembers which settings the program has
+//! named. A new table gets the defaults for the rest, and an existing table keeps its own.
+//!
+//! For example, after `TOMBOLO CREATE carts POLICY merge_only`, the call
+//! `node.open::<Table<String, String>>("carts")` opens that table with `merge_only`, and stores
+//! text as Redis clients do. A definition that names another policy is refused.
 
 use crate::callback::resolve::{Resolution, Sibling, Version};
 use crate::codec::shape::Shape;
-use crate::codec::{Codec, DecodeError};
+use crate::codec::{Codec, DecodeError, plain};
 use crate::database::Database;
 use crate::node::{CreateError, Node};
 use crate::table::RawTable;
@@ -39,7 +47,12 @@ const fn typed(kind: Kind) -> Declaration {
 /// The name, the types and the rules of a table, for [`Node::open`]. `H` is the [`Handle`].
 ///
 /// Write it once, as a constant, and open it on every node. A name alone is a definition with the
-/// defaults: one value a key, of which the last write wins.
+/// defaults: one value for each key, and the policy [`Policy::Newest`].
+///
+/// The defaults apply only to a new table. An existing table must have the settings that the
+/// definition names, and keeps all its others, such as its policy or its time to live. A table that
+/// a Redis client created is opened as by [`Definition::plain`], so both can read what the other
+/// writes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -66,9 +79,69 @@ const fn typed(kind: Kind) -> Declaration {
 pub struct Definition<'a, H: Handle> {
     name: &'a str,
     declaration: Declaration,
-    /// True if the program has chosen the consistency.
-    has_consistency: bool,
+    named: NamedSettings,
     function: Option<(&'a str, FunctionOf<H>)>,
+}
+
+/// The settings that a program has chosen, although it may have chosen their default values.
+#[derive(Clone, Copy)]
+struct NamedSettings {
+    /// True if the definition was made of a complete declaration.
+    all: bool,
+    policy: bool,
+    owner_down: bool,
+    consistency: bool,
+}
+
+impl NamedSettings {
+    const NONE: NamedSettings =
+        NamedSettings { all: false, policy: false, owner_down: false, consistency: false };
+
+    /// Returns `ours`, with the values of the existing table `theirs` for all settings that the
+    /// program has not named. `sorts_as_bytes` is true if the keys are text or bytes.
+    fn complete(
+        self,
+        ours: &Declaration,
+        theirs: &Declaration,
+        sorts_as_bytes: bool,
+    ) -> Declaration {
+        // Other keys are JSON in a table of bytes, where `10` sorts before `9`.
+        let needs_typed_order = ours.kind == Kind::OrderedSet && !sorts_as_bytes;
+        let is_shared = theirs.encoding == Encoding::Bytes && !needs_typed_order;
+        let encoding = if is_shared { Encoding::Bytes } else { ours.encoding };
+        if self.all {
+            return Declaration { encoding, ..ours.clone() };
+        }
+        // An ordered set does all that a set does.
+        let takes_their_kind = ours.kind == Kind::Set && theirs.kind == Kind::OrderedSet;
+        Declaration {
+            kind: if takes_their_kind { theirs.kind } else { ours.kind },
+            policy: if self.policy { ours.policy.clone() } else { theirs.policy.clone() },
+            owner_down: if self.owner_down { ours.owner_down } else { theirs.owner_down },
+            consistency: if self.consistency { ours.consistency } else { theirs.consistency },
+            ttl: ours.ttl.or(theirs.ttl),
+            encoding,
+            ..theirs.clone()
+        }
+    }
+
+    /// Returns the declarations with which to open a table that differs from `ours`, the best last.
+    ///
+    /// A table also opens with a declaration that it had before it was altered. Releases before
+    /// 0.4.0 made `last_writer_wins` of a definition that names no policy, so that is tried too.
+    fn alternatives(
+        self,
+        ours: &Declaration,
+        theirs: &Declaration,
+        sorts_as_bytes: bool,
+    ) -> Vec<Declaration> {
+        let names_policy = self.all || self.policy;
+        let former = Declaration { policy: Policy::LastWriterWins, ..ours.clone() };
+        let mut found = Vec::from_iter((!names_policy).then_some(former));
+        found.push(self.complete(ours, theirs, sorts_as_bytes));
+        found.retain(|declaration| declaration.check().is_ok());
+        found
+    }
 }
 
 type FunctionOf<H> = Function<<H as Opens>::Key, <H as Opens>::Value>;
@@ -94,17 +167,19 @@ impl<'a, H: Handle, N: AsRef<str> + ?Sized> From<&'a N> for Definition<'a, H> {
 impl<'a, H: Handle> Definition<'a, H> {
     /// Defines the table `name`, with the defaults of its handle.
     pub const fn new(name: &'a str) -> Self {
-        Definition { name, declaration: H::USUAL, has_consistency: false, function: None }
+        Definition { name, declaration: H::USUAL, named: NamedSettings::NONE, function: None }
     }
 
-    /// Defines a table by a declaration, such as one from a file. Its encoding is ignored.
+    /// Defines a table by a declaration, such as one from a file. An existing table must have all
+    /// of its settings. Its encoding is ignored.
     pub fn declared(name: &'a str, declaration: Declaration) -> Self {
         let declaration = Declaration { encoding: H::USUAL.encoding, ..declaration };
-        Definition { name, declaration, has_consistency: true, function: None }
+        let named = NamedSettings { all: true, ..NamedSettings::NONE };
+        Definition { name, declaration, named, function: None }
     }
 
-    /// Returns the declaration that the table gets, as [`alter`](crate::admin::Admin::alter) takes
-    /// it.
+    /// Returns the declaration that a new table gets, as [`alter`](crate::admin::Admin::alter)
+    /// takes it. It has the defaults for all settings that the definition does not name.
     pub fn declaration(&self) -> Declaration {
         let policy = match self.function {
             None => self.declaration.policy.clone(),
@@ -116,11 +191,13 @@ impl<'a, H: Handle> Definition<'a, H> {
         Declaration { policy, ..self.declaration.clone() }
     }
 
-    /// Sets the rule for concurrent writes of one key.
+    /// Sets the rule for concurrent writes of one key. Without this, a new table gets
+    /// [`Policy::Newest`], and an existing one is opened with the policy that it has.
     pub const fn policy(mut self, policy: Policy) -> Self {
         // A constant cannot drop a value. The usual policies own no memory.
         std::mem::forget(std::mem::replace(&mut self.declaration.policy, policy));
         self.function = None;
+        self.named.policy = true;
         self
     }
 
@@ -136,6 +213,7 @@ impl<'a, H: Handle> Definition<'a, H> {
         resolve: fn(&H::Key, Vec<H::Value>) -> Option<H::Value>,
     ) -> Self {
         self.function = Some((name, Function::Resolve(resolve)));
+        self.named.policy = true;
         self
     }
 
@@ -143,6 +221,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// `version` returns the most.
     pub const fn version(mut self, name: &'a str, version: fn(&H::Value) -> Version) -> Self {
         self.function = Some((name, Function::Version(version)));
+        self.named.policy = true;
         self
     }
 
@@ -155,15 +234,19 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// Stores keys and values as Redis clients write them, so that these can share the table: text
     /// and bytes as they are, and all else as JSON. A sorted table is then in the order of these
     /// bytes.
+    ///
+    /// Name it whenever Redis clients use the table. Otherwise the table is typed if this program
+    /// creates it first, and Redis clients are refused.
     pub const fn plain(mut self) -> Self {
         self.declaration.encoding = Encoding::Bytes;
         self
     }
 
-    /// Sets the visibility of records whose owner is down. [`OwnerDown::Hide`] needs another policy
-    /// than the default, such as [`Policy::Newest`].
+    /// Sets the visibility of records whose owner is down. [`OwnerDown::Hide`] does not go with
+    /// [`Policy::LastWriterWins`].
     pub const fn owner_down(mut self, owner_down: OwnerDown) -> Self {
         self.declaration.owner_down = owner_down;
+        self.named.owner_down = true;
         self
     }
 
@@ -177,7 +260,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     /// is opened with the consistency that it has.
     pub const fn consistency(mut self, consistency: Consistency) -> Self {
         self.declaration.consistency = consistency;
-        self.has_consistency = true;
+        self.named.consistency = true;
         self
     }
 
@@ -246,6 +329,17 @@ fn check<T>(records: impl Iterator<Item = Result<T, DecodeError>>) -> Result<(),
         outcome = Err(error);
     }
     outcome
+}
+
+/// Returns the error for a table whose records do not have the types of the definition.
+fn wrong_types(raw: &RawTable, cause: &DecodeError) -> CreateError {
+    if raw.is_typed() {
+        return CreateError::Types(cause.to_string());
+    }
+    CreateError::Types(format!(
+        "{cause}; the table has bytes as Redis clients write them, so String takes any text, \
+         Vec<u8> takes any bytes, and all other types need JSON"
+    ))
 }
 
 /// Fails if this process has opened the table with types of other shapes than those of `H`.
@@ -318,8 +412,8 @@ impl Node {
     /// takes writes. If the cluster does not have it, creates it on every node.
     ///
     /// If two nodes create it differently at the same time, one declaration holds on every node,
-    /// and the other caller gets [`CreateError::Mismatch`]. A program whose new version defines a
-    /// table differently alters it once:
+    /// and the other caller gets [`CreateError::Mismatch`] if it has named a setting that differs.
+    /// A program whose new version defines a table differently alters it once:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -328,7 +422,7 @@ impl Node {
     /// # use tombolo::{CreateError, Definition, Policy, Table};
     /// # node.open::<Table<String, u32>>("online").await?;
     /// const ONLINE: Definition<Table<String, u32>> =
-    ///     Definition::new("online").policy(Policy::Newest);
+    ///     Definition::new("online").policy(Policy::MergeOnly);
     ///
     /// if let Err(CreateError::Mismatch(_)) = node.open(ONLINE).await {
     ///     node.admin().alter("online", ONLINE.declaration()).await?;
@@ -353,9 +447,11 @@ impl Node {
         definition: impl Into<Definition<'a, H>>,
     ) -> Result<H, CreateError> {
         let definition: Definition<'_, H> = definition.into();
-        let Definition { name, has_consistency, .. } = definition;
-        let raw = self.open_raw(name, definition.declaration(), H::USUAL, has_consistency).await?;
-        let handle = H::of(raw.clone(), self).map_err(|it| CreateError::Types(it.to_string()))?;
+        let Definition { name, named, .. } = definition;
+        let sorts_as_bytes = plain::is_verbatim::<H::Key>();
+        let declaration = definition.declaration();
+        let raw = self.open_raw(name, declaration, H::USUAL, named, sorts_as_bytes).await?;
+        let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;
         check_shapes::<H>(&raw)?;
         // Only now, because a function of other types would replace one that works.
         definition.register(&raw);
@@ -363,17 +459,18 @@ impl Node {
     }
 
     /// Performs the steps of [`Node::open`] that do not depend on the types of keys and values.
-    /// `usual` is the default declaration of the handle type. `has_consistency` is true if the
-    /// application has chosen the consistency mode in `declaration`.
+    /// `usual` is the default declaration of the handle type. For `named` and `sorts_as_bytes`,
+    /// see [`NamedSettings::complete`].
     ///
     /// The function is not generic and returns a boxed future, so that it is compiled once, here.
     /// As a part of `open`, it would be compiled in the application for each type of table.
     fn open_raw<'a>(
         &'a self,
         name: &'a str,
-        mut declaration: Declaration,
+        declaration: Declaration,
         usual: Declaration,
-        has_consistency: bool,
+        named: NamedSettings,
+        sorts_as_bytes: bool,
     ) -> Pin<Box<dyn Future<Output = Result<RawTable, CreateError>> + Send + 'a>> {
         Box::pin(async move {
             if (declaration.kind == Kind::Bag) != (usual.kind == Kind::Bag) {
@@ -383,25 +480,27 @@ impl Node {
             if is_database && !declaration.takes_collections() {
                 return Err(CreateError::Database(name.to_owned()));
             }
-            let usual = Declaration { consistency: declaration.consistency, ..usual };
-            let takes_any = is_database && declaration == usual;
-            let wanted = has_consistency.then_some(declaration.consistency);
-            let fits = |theirs: &Declaration| {
-                takes_any
-                    && theirs.takes_collections()
-                    && wanted.is_none_or(|wanted| wanted == theirs.consistency)
-            };
             let span = tracing::debug_span!("open", table = name);
-            loop {
-                match self.raw_table_with(name, declaration).instrument(span.clone()).await {
-                    Err(CreateError::Mismatch(found))
-                        if found.table == name && fits(&found.theirs) =>
-                    {
-                        declaration = found.theirs;
+            let open = |wanted| self.raw_table_with(name, wanted).instrument(span.clone());
+            let mut refused = match open(declaration.clone()).await {
+                Err(CreateError::Mismatch(found)) if found.table == name => found,
+                opened => return opened,
+            };
+            let mut untried = named.alternatives(&declaration, &refused.theirs, sorts_as_bytes);
+            while let Some(alternative) = untried.pop() {
+                match open(alternative).await {
+                    Err(CreateError::Mismatch(found)) if found.theirs == refused.theirs => {}
+                    // The table was altered meanwhile, or a peer's declaration has replaced it.
+                    Err(CreateError::Mismatch(found)) => {
+                        untried = named.alternatives(&declaration, &found.theirs, sorts_as_bytes);
+                        refused.theirs = found.theirs;
                     }
                     opened => return opened,
                 }
             }
+            // Show only the differences that keep the table from opening.
+            refused.ours = named.complete(&declaration, &refused.theirs, sorts_as_bytes);
+            Err(CreateError::Mismatch(refused))
         })
     }
 }

@@ -36,5 +36,12 @@ resources:
   # Every node holds all data, and refuses to grow beyond 70% of this.
   limits: {memory: 1Gi}
 
+# Tables that every node creates before it serves a client, with the options of `tombolo create`:
+#   tables:
+#     rooms: {kind: bag, owner_down: hide, index: 4}
+#     codes: {ttl: 5m, index: 5}
+# A table that exists keeps its settings.
+tables: {}
+
 # Further settings of `tombolo serve`, as texts, such as `consistency: strict`.
 settings: {}

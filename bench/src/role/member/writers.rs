@@ -65,7 +65,8 @@ impl Tables {
     /// Opens both tables.
     pub async fn open(node: &Node) -> Result<Tables> {
         let raw = node.raw_table_with("bytes", Declaration::last_writer_wins());
-        let (typed, raw) = tokio::try_join!(node.open("bench"), raw)?;
+        let definition = tombolo::Definition::new("bench").policy(tombolo::Policy::LastWriterWins);
+        let (typed, raw) = tokio::try_join!(node.open(definition), raw)?;
         Ok(Tables { typed, raw })
     }
 }

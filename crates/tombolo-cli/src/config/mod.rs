@@ -3,6 +3,7 @@
 mod setting;
 mod settings;
 mod sources;
+mod tables;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -57,6 +58,25 @@ impl Config {
         Ok(())
     }
 
+    /// Returns false for a lone node without a data directory. Such a node can serve strict tables
+    /// only as a learner of other nodes.
+    fn may_serve_strict(&self) -> bool {
+        self.data_dir.is_some() || !self.join.is_empty() || !self.discovery.is_empty()
+    }
+
+    /// Refuses declared tables that are invalid, or that this node could never serve.
+    fn check_tables(&self, sources: &Sources) -> Result<(), Misuse> {
+        let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("tables")));
+        let specs = self.table_specs().map_err(wrong)?;
+        match specs.iter().find(|spec| spec.declaration().is_strict()) {
+            Some(spec) if !self.may_serve_strict() => Err(wrong(format!(
+                "table {}: strict tables keep every write on disk. Add --data-dir DIR",
+                spec.name()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Refuses strict databases that this node could never serve.
     fn check_strict(&self, sources: &Sources) -> Result<(), Misuse> {
         let is_default = self.consistency == Consistency::Strict;
@@ -64,8 +84,7 @@ impl Config {
             return Ok(());
         }
         let origin = sources.origin(if is_default { "consistency" } else { "strict-databases" });
-        // A node without a directory can serve strict tables only as a learner of other nodes.
-        if self.data_dir.is_none() && self.join.is_empty() && self.discovery.is_empty() {
+        if !self.may_serve_strict() {
             return Err(Misuse(format!(
                 "{origin}: strict databases keep every write on disk. Add --data-dir DIR"
             )));
@@ -100,6 +119,7 @@ impl Config {
     fn check_together(&self, sources: &Sources) -> Result<(), Misuse> {
         self.check_doors()?;
         self.check_strict(sources)?;
+        self.check_tables(sources)?;
         for description in &self.discovery {
             // The error omits the description, which may contain a password.
             let wrong = |reason| Misuse(format!("{}: {reason}", sources.origin("discovery")));

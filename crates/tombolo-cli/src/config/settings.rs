@@ -14,7 +14,7 @@ use tracing_subscriber::filter::Targets;
 use super::value::{
     ACK, ACL_FILE, CONSISTENCY, COUNT, DATABASES, DISCOVERY, DURATION, EVICTION, FAILOVER_SCOPE,
     FILE, FILTER, FOLDER, HOST_PORT, MEMORY, MaxMemory, NAME, NAMES, NODES, PASSWORD, PATIENCE,
-    RATE, SECRETS, SEEDS, SIZE, SOCKET, THREADS, TRUTH, ZONE,
+    RATE, SECRETS, SEEDS, SIZE, SOCKET, TABLES, THREADS, TRUTH, ZONE,
 };
 use super::{Setting, Sources};
 use crate::misuse::Misuse;
@@ -187,6 +187,11 @@ settings! {
     /// Numbers of the databases that are strict, whatever --consistency says. The node never serves
     /// another table under them, even if it has never met its cluster. Set it on all nodes.
     "strict-databases" strict_databases: Vec<u8> = DATABASES;
+
+    /// Tables that the node creates before it serves a client, unless they exist. Each has a name
+    /// and the options of `tombolo create`, as in 'rooms kind=bag owner_down=hide index=4; codes
+    /// ttl=5m'. May be repeated.
+    "tables" tables: Vec<String> = TABLES;
 
     /// Nodes that must have a write before its reply: all, local, or a number that includes this
     /// node.

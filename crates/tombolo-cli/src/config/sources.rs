@@ -293,7 +293,12 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<Written, Misuse> {
         let origin = in_file(key, path);
         let shapes = "a text, a number, true, false, or a list of texts";
         let wrong = || Misuse(format!("{origin}: the value must be {shapes}"));
-        let value = as_texts(value).ok_or_else(wrong)?;
+        let value = match value {
+            toml::Value::Table(tables) if key == "tables" => {
+                tables_as_texts(tables).map_err(|reason| Misuse(format!("{origin}: {reason}")))?
+            }
+            other => as_texts(other).ok_or_else(wrong)?,
+        };
         // TOML treats `cluster-name` and `cluster_name` as different keys, but they are one
         // setting.
         if values.insert(key, value).is_some() {
@@ -317,4 +322,36 @@ fn as_texts(value: &toml::Value) -> Option<Vec<String>> {
         }
         _ => None,
     }
+}
+
+/// Converts the sections `[tables.NAME]` of the file to the texts that `--tables` would have.
+fn tables_as_texts(tables: &toml::Table) -> Result<Vec<String>, String> {
+    let is_word =
+        |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c == ';');
+    let mut texts = Vec::new();
+    for (name, options) in tables {
+        let Some(options) = options.as_table().filter(|_| is_word(name)) else {
+            return Err(format!(
+                "`{name}` is not a table. Begin each table with a line [tables.NAME], and put all \
+                 other settings above the first such line"
+            ));
+        };
+        let mut text = name.clone();
+        for (key, value) in options {
+            if value.is_table() {
+                return Err(format!("a name with a dot needs quotes: [tables.\"{name}.{key}\"]"));
+            }
+            match as_texts(value).as_deref() {
+                Some([word]) if is_word(key) && is_word(word) => text += &format!(" {key}={word}"),
+                _ => {
+                    return Err(format!(
+                        "table {name}: `{key}` must be a number, or a text without spaces and \
+                         semicolons"
+                    ));
+                }
+            }
+        }
+        texts.push(text);
+    }
+    Ok(texts)
 }

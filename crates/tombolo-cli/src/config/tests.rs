@@ -303,3 +303,49 @@ fn every_setting_that_another_source_overrules_is_named_without_its_value() {
         assert!(is_named("two") && !is_named("one"), "{name}");
     }
 }
+
+#[test]
+fn tables_are_the_same_in_a_file_a_variable_and_flags() {
+    let rooms = "rooms kind=bag policy=last_version(/v,per=/id) owner_down=hide index=4";
+    let codes = "a.codes ttl=5m max_memory=100000000";
+    let file = "ack = 2\n[tables.'a.codes']\nttl = '5m'\nmax-memory = 100000000\n\
+                [tables.rooms]\nkind = 'bag'\npolicy = 'last_version(/v,per=/id)'\n\
+                owner_down = 'hide'\nindex = 4";
+    let specs = |config: Result<Config, String>| config.unwrap().table_specs().unwrap();
+    let of_file = specs(config(Flags::default(), &[], Some(file)));
+    let variable = format!("{codes}; {rooms};");
+    assert_eq!(specs(config(Flags::default(), &[("TOMBOLO_TABLES", &variable)], None)), of_file);
+    assert_eq!(specs(config([("tables", codes), ("tables", rooms)].into(), &[], None)), of_file);
+    let [codes, rooms] = &of_file[..] else { panic!("{of_file:?}") };
+    assert_eq!(codes.declaration().ttl, Some(Duration::from_secs(300)));
+    assert_eq!(codes.declaration().max_memory, Some(100_000_000));
+    assert_eq!((rooms.name(), rooms.number()), ("rooms", Some(4)));
+    let text = "kind=bag policy=last_version(/v,per=/id) owner_down=hide";
+    assert_eq!(rooms.declaration().to_string(), text);
+}
+
+#[test]
+fn a_mistake_in_the_tables_is_named_with_its_source() {
+    let cases = [
+        ("tables = 'a kind=list'", "table a: \"list\" is not a kind"),
+        ("tables = 'a colour=red'", "no option `colour`"),
+        ("tables = 'a b'", "Put a `;` between"),
+        ("tables = 'a index=1 index=2'", "given twice"),
+        ("tables = 'a; a'", "declared twice"),
+        ("tables = 'a index=3; b index=3'", "a has the index 3 too"),
+        ("tables = 'a index=0'", "from 1 to 15"),
+        ("tables = 'a ttl=5'", "`ttl=5` is not accepted"),
+        ("tables = 'a kind=bag consistency=ordered'", "do not go together"),
+        ("tables = 'db4'", "the server creates"),
+        ("tables = 'tombolo:users'", "the server creates"),
+        ("tables = 'a consistency=strict'", "Add --data-dir"),
+        ("data-dir = 'd'\nstrict-databases = '3'\ntables = 'a index=3'", "consistency=strict"),
+        ("[tables.a.b]\nindex = 1", "needs quotes"),
+        ("[tables]\nack = 2", "above the first"),
+        ("[tables.a]\nkind = 'bag; b'", "without spaces"),
+    ];
+    for (file, part) in cases {
+        let error = config(Flags::default(), &[], Some(file)).unwrap_err();
+        assert!(error.starts_with("`tables` in node.toml: ") && error.contains(part), "{error}");
+    }
+}

@@ -89,6 +89,13 @@ pub(super) const DISCOVERY: Value<Vec<String>> = Value {
     parse: Parse::Each(|texts| Some(texts.to_vec())),
 };
 
+pub(super) const TABLES: Value<Vec<String>> = Value {
+    placeholder: "'NAME KEY=VALUE ...; ...'",
+    // Accept any text here: `check_together` validates it with a more precise error.
+    accepted: "the name of a table with its settings",
+    parse: Parse::Each(|texts| Some(texts.to_vec())),
+};
+
 pub(super) const PASSWORD: Value<String> = Value {
     placeholder: "PASSWORD",
     accepted: "a text that is not empty",

@@ -231,6 +231,7 @@ fn spawn_servers(
         tls,
         consistency: config.consistency,
         strict_databases: config.strict_databases.clone(),
+        tables: config.table_specs().map_err(anyhow::Error::msg)?,
         maxmemory_policy: config.maxmemory_policy,
         ack: config.ack,
         ack_timeout: config.ack_timeout,

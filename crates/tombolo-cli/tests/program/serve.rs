@@ -251,3 +251,26 @@ fn systemd_learns_when_the_ports_are_open_and_when_the_node_serves() {
         assert_eq!(node.request("GET", "/ready").code, 200);
     }
 }
+
+#[test]
+fn a_node_creates_its_declared_tables_and_warns_if_the_cluster_differs() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("node.toml");
+    std::fs::write(&file, "[tables.rooms]\nkind = 'bag'\nindex = 4").unwrap();
+    let node = Node::start("solo", &["--config", file.to_str().unwrap()]);
+    node.wait_until_ready();
+    let create = |words: &[&str]| {
+        let output = tombolo().arg("create").args(words).args(["--http", &node.http()]).output();
+        let output = output.unwrap();
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+    };
+    assert!(create(&["other", "--index", "4"]).contains("database 4 is the table rooms"));
+    for _ in 0..2 {
+        let printed = create(&["codes", "--index", "5"]);
+        assert_eq!(printed, "table codes: kind=set policy=newest owner_down=keep index=5\n");
+    }
+    assert!(create(&["other", "--index", "5"]).contains("database 5 is the table codes"));
+    assert!(!node.process.output().contains("`tables`"));
+    node.call(&["TOMBOLO", "ALTER", "rooms", "TTL", "900000"]);
+    node.process.wait_for_output("the setting `tables` does not apply to rooms");
+}

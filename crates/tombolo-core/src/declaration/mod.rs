@@ -83,8 +83,8 @@ pub enum Encoding {
 /// A record belongs to the node that asked for the last write of its value. It does not matter
 /// which node carried the write out: `insert_new`, `update` and counters run on the leader, for
 /// the node that asked. A change of the expiry alone keeps the owner, and so does a conflict that
-/// is resolved, or undone, in favour of a value whose owner is up. A restored backup belongs to
-/// the node that restored it.
+/// is resolved, or undone, in favour of a value whose owner is up. A restore leaves the records of
+/// a table with [`OwnerDown::Hide`] alone, because a backup does not name their owners.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub enum OwnerDown {
     /// Records stay visible while their owner is down.
@@ -246,7 +246,6 @@ impl Declaration {
 
     /// Returns the default declaration with the policy `last_writer_wins`, under which a delete
     /// leaves a tombstone and beats every earlier write.
-    #[doc(hidden)]
     pub fn last_writer_wins() -> Declaration {
         Declaration { policy: Policy::LastWriterWins, ..Declaration::default() }
     }

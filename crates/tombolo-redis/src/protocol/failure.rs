@@ -125,7 +125,7 @@ impl From<TransactionError> for Failure {
             }
             TransactionError::TooLarge { size, limit } => Failure::TooLarge { size, limit },
             TransactionError::MemoryFull => Failure::MemoryFull,
-            TransactionError::OnlyStrings | TransactionError::OnlySets => {
+            TransactionError::OnlyStrings(_) | TransactionError::OnlySets => {
                 Failure::Other(format!("WRONGTYPE {error}"))
             }
             TransactionError::NoLease => Failure::Other(format!("NOLEASE {error}")),

@@ -9,43 +9,50 @@ use super::params::Call;
 use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::view::{DeclareQuery, NameQuery};
-use crate::declare::{self, DeclarationChanges, Field};
+use crate::declare::{self, DeclarationChanges, Field, TableSpec};
 use crate::operate::{self, OperationError};
-use crate::resp::policies;
-use crate::strict;
+use crate::resp::{self, policies};
 
 pub(super) async fn list(Extension(caller): Extension<Caller>) -> Response {
     response::field("tables", caller.status().tables)
 }
 
 pub(super) async fn create(Call(caller, query): Call<DeclareQuery>) -> Answer {
-    declare::check_name(&query.name).map_err(bad)?;
-    let mut declaration = changes(&query)?.declaration();
-    declaration.check().map_err(bad)?;
-    prepare(&caller, &query.name, &mut declaration.policy).await?;
-    declare::check_room(caller.node(), &query.name).map_err(OperationError::from)?;
-    let node = caller.node();
+    let declaration = changes(&query)?.declaration();
+    let spec = TableSpec::new(&query.name, declaration, query.index).map_err(bad)?;
+    check_may_choose(&caller, spec.name(), &spec.declaration().policy)?;
     let server = caller.state.settings.activity.server();
-    let is_fixed = |number| server.as_ref().is_some_and(|server| server.is_fixed(number));
-    strict::create_of_any_level(node, &query.name, declaration, is_fixed).await?;
+    if let Some(server) = &server {
+        let created = server.pending_tables.wait_for(spec.name(), spec.number()).await;
+        created.map_err(|failure| OperationError::not_yet(failure.to_string()))?;
+    }
+    declare::check_room(caller.node(), spec.name()).map_err(OperationError::from)?;
+    // A program that embeds the node may have no Redis port.
+    let defaults = resp::Settings::default();
+    let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
+    resp::create::create(caller.node(), settings, &spec).await?;
     show(&caller, &query.name)
 }
 
 pub(super) async fn alter(Call(caller, query): Call<DeclareQuery>) -> Answer {
+    if query.index.is_some() {
+        return Err(bad(declare::INDEX_NOT_ALTERED));
+    }
     let mut changes = changes(&query)?;
     if let Some(policy) = &mut changes.policy {
         operate::table(caller.node(), &query.name)?;
-        prepare(&caller, &query.name, policy).await?;
+        check_may_choose(&caller, &query.name, policy)?;
+        policies::prepare(caller.node(), &query.name, policy).await?;
     }
     operate::alter(caller.node(), &query.name, changes).await?;
     show(&caller, &query.name)
 }
 
-async fn prepare(caller: &Caller, table: &str, policy: &mut Policy) -> Result<(), ApiError> {
+fn check_may_choose(caller: &Caller, table: &str, policy: &Policy) -> Result<(), ApiError> {
     if !policies::may_choose(caller.rights(), table, policy) {
         return Err(ApiError::new(StatusCode::FORBIDDEN, policies::NEEDED));
     }
-    Ok(policies::prepare(caller.node(), table, policy).await?)
+    Ok(())
 }
 
 pub(super) async fn drop(Call(caller, query): Call<NameQuery>) -> Answer {

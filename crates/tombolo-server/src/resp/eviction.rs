@@ -16,6 +16,7 @@ use super::failure;
 use super::own_tables::own_table;
 use super::shared::Shared;
 use crate::databases::{SETTINGS, usual_name};
+use crate::declare::TableSpec;
 use crate::operate::OperationError;
 
 /// Name of the setting.
@@ -44,11 +45,19 @@ impl Shared {
         &self,
         evict: Evict,
     ) -> Result<(RawTable, Receipt), Failure> {
+        self.set_eviction_policy_except(evict, &[]).await
+    }
+
+    async fn set_eviction_policy_except(
+        &self,
+        evict: Evict,
+        spared: &[TableSpec],
+    ) -> Result<(RawTable, Receipt), Failure> {
         self.numbers_known().await?;
         let settings = own_table(&self.node, SETTINGS).await?;
         settings.accept_writes_when_full();
         let tables = self.databases().into_iter().filter_map(|name| self.node.raw_table(&name));
-        for table in tables {
+        for table in tables.filter(|table| spared.iter().all(|it| it.name() != table.name())) {
             self.give_policy(&table, evict).await?;
         }
         let receipt = settings.insert(POLICY.as_bytes(), evict.to_string().as_bytes(), None);
@@ -72,7 +81,8 @@ impl Shared {
         let settings = own_table(&self.node, SETTINGS).await?;
         settings.writable().await.map_err(failure::of_write)?;
         if self.stored_policy(AT_START) != Some(evict) {
-            self.set_eviction_policy(evict).await?;
+            // A table of the configuration has its own `evict` there.
+            self.set_eviction_policy_except(evict, &self.settings.tables).await?;
             let stored = settings.insert(AT_START.as_bytes(), evict.to_string().as_bytes(), None);
             stored.map_err(failure::of_write)?;
         }

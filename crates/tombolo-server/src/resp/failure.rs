@@ -70,7 +70,8 @@ impl From<OperationError> for Failure {
 pub(crate) fn typed() -> Failure {
     Failure::other(
         "WRONGTYPE the table is typed: it holds the values of a Rust program. Use `tombolo get`, \
-         `set`, `del` and `scan` or HTTP, which show and take JSON",
+         `set`, `del` and `scan` or HTTP, which show and take JSON. To share a table with Redis \
+         clients, the program creates it with Definition::plain",
     )
 }
 

@@ -3,21 +3,19 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tombolo::raw::{AtomicOp, AtomicResult, Edit, Expect, Expiry, RawTable};
+use tombolo::raw::RawTable;
 use tombolo::{Consistency, Declaration};
-use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use super::own_tables::{own_table, save};
 use super::shared::Shared;
-use crate::databases::{NUMBERS, open, table_name, table_names, usual_name};
-use crate::declare::{PATIENCE, declare};
+use crate::databases::{
+    POLL_INTERVAL, is_placeholder, knows_numbers, open, table_name, table_names, usual_name,
+    wait_for_numbers,
+};
+use crate::declare::PATIENCE;
 use crate::operate::{OperationError, check_not_strict};
 use crate::strict;
-
-/// Interval at which a node that does not know a database looks again.
-const LOOK: Duration = Duration::from_millis(10);
 
 /// Interval at which the numbers of strict tables are compared with the log.
 const RECONCILE: Duration = Duration::from_secs(1);
@@ -33,6 +31,41 @@ impl Shared {
         table_name(&self.node, database)
     }
 
+    /// Returns the table for `SELECT number`. A missing default table is created.
+    pub(crate) async fn select_number(&self, number: u8) -> Result<RawTable, Failure> {
+        let known = self.node.raw_table(&self.table_name(number));
+        let table = match known.filter(|table| self.is_settled(table, number)) {
+            Some(table) => table,
+            None => self.open_database(number).await?,
+        };
+        self.settings.check_fixed(number, table.is_strict())?;
+        Ok(self.after_initial_sync(table).await)
+    }
+
+    /// Returns the table for `SELECT name`.
+    pub(crate) async fn select_name(&self, name: &str) -> Result<RawTable, Failure> {
+        self.look_up(Some(name)).await?;
+        if self.node.raw_table(name).is_none() {
+            self.pending_tables.wait_for(name, None).await?;
+        }
+        let table = self.node.raw_table(name).ok_or_else(|| {
+            Failure::Other(format!(
+                "ERR there is no table '{name}'; TOMBOLO CREATE {name} would create it"
+            ))
+        })?;
+        Ok(self.after_initial_sync(table).await)
+    }
+
+    /// Waits for the initial sync of a table that another node has just created, which takes only
+    /// milliseconds. A node that is still joining may take long, so its clients get LOADING from
+    /// their next command.
+    async fn after_initial_sync(&self, table: RawTable) -> RawTable {
+        if !table.is_writable() && self.node.has_joined() {
+            let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
+        }
+        table
+    }
+
     /// Opens or creates the table for a database number.
     pub(crate) async fn open_database(&self, number: u8) -> Result<RawTable, Failure> {
         let deadline = Instant::now() + PATIENCE;
@@ -41,19 +74,21 @@ impl Shared {
         let mut name = loop {
             let name = self.table_name(number);
             let known = match self.node.raw_table(&name) {
+                Some(table) if is_placeholder(&table, number) => {
+                    self.check_unclaimed(number, table.is_strict())
+                }
                 Some(table) if table.is_strict() => break name,
-                _ if !self.knows_numbers() => Err(Failure::Loading),
-                // The number may be that of a strict table, whose clients must not get another.
-                None if !is_logged => check_not_strict(&self.node, number).map_err(Failure::from),
+                None => self.check_unclaimed(number, is_logged),
+                Some(_) if !knows_numbers(&self.node) => Err(Failure::Loading),
                 Some(_) if self.node.admin().is_told_strict(number) => {
                     check_not_strict(&self.node, number).map_err(Failure::from)
                 }
-                _ => break name,
+                Some(_) => break name,
             };
             match known {
                 Ok(()) => break name,
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
-                Err(_) => tokio::time::sleep(LOOK).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
         if is_logged && self.node.raw_table(&name).is_none() {
@@ -67,7 +102,7 @@ impl Shared {
         }
         let opened = open(&self.node, &name, consistency, self.eviction_policy(), PATIENCE).await;
         let table = opened.map_err(failure::of_create)?;
-        self.check_fixed(number, table.is_strict())?;
+        self.settings.check_fixed(number, table.is_strict())?;
         if self.lacks_logged_number(&table, number) {
             strict::log_number(&self.node, &table, number).await?;
         }
@@ -75,8 +110,31 @@ impl Shared {
         Ok(table)
     }
 
+    /// Fails while a number may belong to another table than its default table, which is missing
+    /// or unwritten. `is_strict` describes the default table.
+    fn check_unclaimed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
+        if !knows_numbers(&self.node) {
+            return Err(Failure::Loading);
+        }
+        self.pending_tables.check("", Some(number))?;
+        // The number may be that of a strict table, whose clients must not get another. The log
+        // itself protects the clients of a strict default table.
+        if is_strict { Ok(()) } else { Ok(check_not_strict(&self.node, number)?) }
+    }
+
+    /// Returns true if `table` is an unwritten default table whose number may belong to another.
+    pub(crate) fn is_in_doubt(&self, table: &RawTable, number: u8) -> bool {
+        // A table that still loads refuses all commands on data. They check again afterwards.
+        table.is_writable()
+            && is_placeholder(table, number)
+            && self.check_unclaimed(number, table.is_strict()).is_err()
+    }
+
     /// Returns true if clients may have a table under a number without [`Shared::open_database`].
-    pub(crate) fn is_settled(&self, table: &RawTable, number: u8) -> bool {
+    fn is_settled(&self, table: &RawTable, number: u8) -> bool {
+        if self.is_in_doubt(table, number) {
+            return false;
+        }
         match table.is_strict() {
             true => !self.lacks_logged_number(table, number),
             false => !self.node.admin().is_told_strict(number),
@@ -92,83 +150,11 @@ impl Shared {
             && !admin.is_kept_strict(number)
     }
 
-    /// Refuses another table under a number that the settings keep for a strict one.
-    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), Failure> {
-        if is_strict || !self.settings.strict_databases.contains(&number) {
-            return Ok(());
-        }
-        Err(Failure::Other(format!(
-            "ERR strict-databases keeps database {number} for a strict table, and this one is not \
-             strict; drop it if it exists, or change the setting"
-        )))
-    }
-
-    /// Creates a table, and gives it a number. Succeeds for a table that exists with this
-    /// declaration, so that it can get a number later.
-    pub(crate) async fn create_table(
-        &self,
-        name: &str,
-        declaration: Declaration,
-        index: Option<u8>,
-    ) -> Result<(), Failure> {
-        let node = &self.node;
-        if name.starts_with(OWN_TABLES) && index.is_some() {
-            let text = "ERR the server's own tables have no number; SELECT them by name";
-            return Err(Failure::other(text));
-        }
-        if declaration.is_strict() {
-            return Ok(strict::create(node, name, &declaration, index).await?);
-        }
-        let is_fixed = |number| self.is_fixed(number);
-        let Some(index) = index.filter(|index| self.table_name(*index) != name) else {
-            return Ok(strict::create_of_any_level(node, name, declaration, is_fixed).await?);
-        };
-        strict::check_name(node, name, &declaration, is_fixed)?;
-        self.check_fixed(index, false)?;
-        strict::check_free(node, index, name)?;
-        check_not_strict(node, index)?;
-        // Any node may create a strict table under such a number, and asks nobody.
-        let is_contested = self.is_fixed(index);
-        let _reserved =
-            if is_contested { Some(strict::reserve(node, index, name).await?) } else { None };
-        declare(node, name, declaration, PATIENCE).await.map_err(failure::of_create)?;
-        self.give_number(index, name).await?;
-        // A strict table may have got the number meanwhile.
-        Ok(strict::check_free(node, index, name)?)
-    }
-
-    /// Returns true if the settings keep a number for strict tables.
-    pub(crate) fn is_fixed(&self, number: u8) -> bool {
-        self.settings.consistency_of(number) == Consistency::Strict
-    }
-
-    /// Assigns a database number to a table, on all nodes. Refuses a number that belongs to another
-    /// table.
-    async fn give_number(&self, database: u8, name: &str) -> Result<(), Failure> {
-        let taken = |by: &str| {
-            Failure::Other(format!(
-                "ERR the table is there, but database {database} is the table {by}: choose \
-                 another number, or run `tombolo drop {by}` if nobody needs its keys"
-            ))
-        };
-        let numbers = own_table(&self.node, NUMBERS).await?;
-        let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
-        let key = database.to_string().into_bytes();
-        // Atomic, so that two clients on different nodes cannot both take the number.
-        let op = AtomicOp { expect: Expect::Absent, ..AtomicOp::new(key, put) };
-        let settings = &self.settings;
-        let answer = numbers.write_atomic(op, settings.ack, settings.ack_timeout).await;
-        match answer.map_err(|error| self.failure_of(error))? {
-            // If the same table already has the number, succeed, so that the command is idempotent.
-            (_, AtomicResult::Unmet(Some(other))) if *other != *name.as_bytes() => {
-                Err(taken(&String::from_utf8_lossy(&other)))
-            }
-            _ => save(&self.node, NUMBERS).await,
-        }
-    }
-
     /// Closes the connections whose number or name has passed to another table, by a restore or at
     /// the end of a split. Otherwise the clients of one database would use two tables.
+    ///
+    /// The connections of an unwritten default table move by themselves at their next command,
+    /// unless they wait for an element or for an invalidation from that table.
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
         let is_strict = |name: &str| self.node.raw_table(name).is_some_and(|it| it.is_strict());
@@ -180,6 +166,14 @@ impl Shared {
             let is_given = |number: u8, is: &str| is != usual_name(number) || is_strict(is);
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
+                // A strict default table is dropped before its number is given away.
+                let is_unwritten = self.node.raw_table(was).map_or_else(
+                    || details.is_strict && *was == usual_name(number),
+                    |table| is_placeholder(&table, number),
+                );
+                if is_unwritten && details.cache.is_none() && !client.is_blocked() {
+                    continue;
+                }
                 tracing::warn!(
                     "closed the Redis connection of {}: database {number} is the table {is} now. \
                      What it has written stays in the table {was}",
@@ -215,20 +209,9 @@ impl Shared {
         tokio::join!(closing, reconciling);
     }
 
-    /// Returns true if this node knows all assigned database numbers. Before it has joined its
-    /// cluster, a number could resolve to the wrong table.
-    fn knows_numbers(&self) -> bool {
-        self.node.has_joined() && self.node.raw_table(NUMBERS).is_none_or(|it| it.is_writable())
-    }
-
     /// Waits until this node knows all assigned database numbers.
     pub(crate) async fn numbers_known(&self) -> Result<(), Failure> {
-        let known = async {
-            while !self.knows_numbers() {
-                tokio::time::sleep(LOOK).await;
-            }
-        };
-        tokio::time::timeout(PATIENCE, known).await.or(Err(Failure::Loading))
+        wait_for_numbers(&self.node).await.then_some(()).ok_or(Failure::Loading)
     }
 
     /// Waits until this node has the tables of its cluster: `only` that one, or all.
@@ -259,7 +242,7 @@ impl Shared {
     /// Waits until this node has joined its cluster.
     pub(super) async fn joined(&self) {
         while !self.node.has_joined() {
-            tokio::time::sleep(10 * LOOK).await;
+            tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tombolo::Kind;
 use tombolo_redis::DATABASES;
 
+use super::policies;
 use super::shared::Shared;
 use crate::databases::usual_name;
 
@@ -24,7 +25,7 @@ pub(super) async fn warn(shared: &Shared) {
         if compared.replace(generation) != Some(generation) {
             of_users = shared.users.overruled();
         }
-        let found = [of_users.clone(), of_databases(shared)].concat();
+        let found = [of_users.clone(), of_databases(shared), of_declared_tables(shared)].concat();
         for text in found.iter().filter(|text| !told.contains(*text)) {
             tracing::warn!("{text}");
         }
@@ -38,6 +39,17 @@ fn of_databases(shared: &Shared) -> Vec<String> {
     let mut found = Vec::new();
     for number in 0..DATABASES {
         let Some(table) = shared.node.raw_table(&usual_name(number)) else { continue };
+        let owner = shared.table_name(number);
+        if owner != table.name() {
+            if !table.is_empty() {
+                let default = table.name();
+                found.push(format!(
+                    "database {number} is the table {owner}, so its clients do not see the keys \
+                     of {default}; read them after `SELECT {default}`, and then drop that table"
+                ));
+            }
+            continue;
+        }
         let declared = table.declaration();
         let consistency = shared.settings.consistency_of(number);
         if declared.consistency != consistency {
@@ -54,6 +66,43 @@ fn of_databases(shared: &Shared) -> Vec<String> {
                 "--maxmemory-policy {policy} does not apply to database {number}, which has {}; \
                  {remedy}",
                 declared.evict
+            ));
+        }
+    }
+    found
+}
+
+/// Compares the setting `tables` with the tables that the cluster has.
+fn of_declared_tables(shared: &Shared) -> Vec<String> {
+    let mut found = Vec::new();
+    for spec in &shared.settings.tables {
+        let name = spec.name();
+        if shared.pending_tables.check(name, None).is_err() {
+            continue;
+        }
+        let Some(table) = shared.node.raw_table(name) else {
+            found.push(format!(
+                "the setting `tables` has {name}, which does not exist any more; remove it there, \
+                 or the next start of this node creates it again"
+            ));
+            continue;
+        };
+        let actual = table.declaration();
+        let mut wanted = spec.declaration().clone();
+        if policies::is_version_of(&actual.policy, &wanted.policy) {
+            wanted.policy = actual.policy.clone();
+        }
+        if wanted != actual {
+            found.push(format!(
+                "the setting `tables` does not apply to {name}: the setting has {wanted}, and the \
+                 table exists with {actual}; use `tombolo alter`, or change the setting"
+            ));
+        }
+        if let Some(number) = spec.number().filter(|number| shared.table_name(*number) != name) {
+            found.push(format!(
+                "the setting `tables` does not give {name} the number {number}, because that \
+                 database is the table {}; choose another number, or drop that table and restart",
+                shared.table_name(number)
             ));
         }
     }

@@ -2,17 +2,17 @@
 
 use std::io;
 
+use tombolo::Node;
 use tombolo::raw::{Filter, RawTable};
-use tombolo::{Declaration, Node};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use crate::declare::{PATIENCE, declare};
+use crate::declare::{PATIENCE, declare, own_declaration};
 
 /// Opens one of these tables, or creates it. They are `eventual`, so that a node can change them
 /// without a leader.
 pub(crate) async fn own_table(node: &Node, name: &str) -> Result<RawTable, Failure> {
-    declare(node, name, Declaration::last_writer_wins(), PATIENCE).await.map_err(failure::of_create)
+    declare(node, name, own_declaration(), PATIENCE).await.map_err(failure::of_create)
 }
 
 /// Fails while this node may lack records of one of these tables. Others can be served before.

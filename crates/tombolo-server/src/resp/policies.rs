@@ -19,7 +19,7 @@ use crate::operate::OperationError;
 use crate::rights::Rights;
 
 /// Table of the texts of the libraries that policies have named, by their digests.
-pub(super) const TEXTS: &str = "tombolo:policies";
+pub(super) const TEXTS: &str = tombolo::raw::FUNCTION_TEXTS;
 
 /// Number of the hexadecimal digits of a digest.
 const DIGITS: usize = 20;
@@ -62,7 +62,8 @@ impl Interpreter for Lua {
             return known.clone();
         }
         let found = self.node.upgrade().and_then(|node| find(&node, function));
-        let (name, library) = found.ok_or("has not reached this node")?;
+        let (name, library) =
+            found.ok_or("has no text on this node; `tombolo status` says what to do")?;
         let decision = decide(&library, name, key, values);
         let (decided, bytes) = &mut *lock(&self.decided);
         if *bytes > REMEMBERED {
@@ -96,7 +97,8 @@ pub(crate) async fn prepare(
     table: &str,
     policy: &mut Policy,
 ) -> Result<(), OperationError> {
-    if node.raw_table(table).is_some_and(|it| it.declaration().policy == *policy) {
+    let is_unchanged = node.raw_table(table).is_some_and(|it| it.declaration().policy == *policy);
+    if is_unchanged && !lacks_digest(policy) {
         return Ok(());
     }
     if let Some(name) = node.admin().missing_function(policy) {
@@ -122,4 +124,49 @@ pub(crate) async fn prepare(
     save(node, TEXTS).await.map_err(refusal)?;
     *function = format!("{function}@{digest}");
     Ok(())
+}
+
+/// Does the same as [`prepare`] for a table that a client creates, perhaps not for the first time.
+///
+/// If the table exists with `lua(NAME@DIGEST)`, then a request for `lua(NAME)` becomes that policy,
+/// whatever the library is now. So a program can load its library and create its table at each
+/// start. Only an alteration gives the table a new text: otherwise the old and the new version of a
+/// program would replace each other's function during a deployment.
+pub(super) async fn prepare_create(
+    node: &Node,
+    table: &str,
+    policy: &mut Policy,
+) -> Result<(), OperationError> {
+    let present = node.raw_table(table).map(|it| it.declaration().policy);
+    let Some(present) = present.filter(|present| is_version_of(present, policy)) else {
+        return prepare(node, table, policy).await;
+    };
+    if let (Policy::Lua(name), Policy::Lua(function)) = (&*policy, &present)
+        && let Some((_, digest)) = function.split_once('@')
+        && let Some((loaded, _)) = Libraries::new(node.clone()).with_function(name.as_bytes())
+    {
+        if !loaded.sha1.starts_with(digest) {
+            tracing::info!(
+                "table {table} keeps the function {function}, although the loaded library \
+                 differs; `TOMBOLO ALTER {table} POLICY {policy}` applies the loaded one"
+            );
+        } else if find(node, function).is_none() {
+            // The cluster has lost the text, and the client has loaded it again.
+            prepare(node, table, &mut policy.clone()).await?;
+        }
+    }
+    *policy = present;
+    Ok(())
+}
+
+/// Returns true for `lua(NAME)` without the digest of a library. Requests have that form, and so
+/// has a table of the configuration until its function is loaded.
+pub(super) fn lacks_digest(policy: &Policy) -> bool {
+    matches!(policy, Policy::Lua(function) if !function.contains('@'))
+}
+
+/// Returns true if `requested` is `lua(NAME)`, and `present` is that function with any text.
+pub(super) fn is_version_of(present: &Policy, requested: &Policy) -> bool {
+    let (Policy::Lua(present), Policy::Lua(name)) = (present, requested) else { return false };
+    present.split('@').next().is_some_and(|function| function.eq_ignore_ascii_case(name))
 }

@@ -8,6 +8,8 @@ use tombolo_tls::Tls;
 
 use super::acl::{AclFile, Log};
 use super::activity::Activity;
+use crate::declare::TableSpec;
+use crate::operate::OperationError;
 use crate::password::Password;
 
 /// Options of the Redis server.
@@ -40,6 +42,8 @@ pub struct Settings {
     pub consistency: Consistency,
     /// Database numbers under which this node serves only strict tables.
     pub strict_databases: Vec<u8>,
+    /// Tables that the node creates at its start, unless they exist. It is not ready before that.
+    pub tables: Vec<TableSpec>,
     /// Eviction policy of all numbered databases of the cluster. It applies once, and again only
     /// after a node was started with another.
     pub maxmemory_policy: Option<Evict>,
@@ -70,6 +74,17 @@ impl Settings {
     pub(crate) fn consistency_of(&self, number: u8) -> Consistency {
         if self.strict_databases.contains(&number) { Consistency::Strict } else { self.consistency }
     }
+
+    /// Refuses a table that is not strict under a number of `strict_databases`.
+    pub(crate) fn check_fixed(&self, number: u8, is_strict: bool) -> Result<(), OperationError> {
+        if is_strict || !self.strict_databases.contains(&number) {
+            return Ok(());
+        }
+        Err(OperationError::Conflict(format!(
+            "strict-databases keeps database {number} for a strict table, and this one is not \
+             strict; drop it if it exists, or change the setting"
+        )))
+    }
 }
 
 impl Default for Settings {
@@ -86,6 +101,7 @@ impl Default for Settings {
             max_unread: 32 << 20,
             consistency: Consistency::Ordered,
             strict_databases: Vec::new(),
+            tables: Vec::new(),
             maxmemory_policy: None,
             ack: Ack::All,
             ack_timeout: Duration::from_secs(5),

@@ -23,6 +23,7 @@ use super::failure;
 use super::libraries::Libraries;
 use super::master::MasterChoice;
 use super::notify::Notifier;
+use super::pending_tables::PendingTables;
 use super::sentinel::Sentinel;
 use super::settings::Settings;
 use super::statistics::Statistics;
@@ -37,6 +38,7 @@ pub(crate) struct Shared {
     /// Database 0 as it was at the start. A strict table may have taken its place since.
     first_table: RawTable,
     pub(crate) settings: Settings,
+    pub(crate) pending_tables: PendingTables,
     /// Milliseconds without a request after which a client is disconnected. 0 turns the timeout
     /// off.
     idle_timeout: AtomicU64,
@@ -165,6 +167,7 @@ impl Shared {
             None => MasterChoice::new(&node, String::new()),
         };
         Shared {
+            pending_tables: PendingTables::new(&settings.tables),
             libraries: Libraries::new(node.clone()),
             notifier: Arc::new(Notifier::new(node.clone(), Arc::clone(&registry))),
             node,

@@ -119,7 +119,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
     let mut fleet = locked();
     // A restore of an older backup has the same effect.
     fleet["n1"].connect().ask("tombolo create db7 consistency ordered", "+OK|");
-    fleet["n1"].connect().ask("select 2", "+OK|");
+    fleet["n1"].connect().ask("select 2\r\nset k v", "+OK|+OK|");
     fleet.stop("n2 n3");
     until("the log stands still", || has_outage(&fleet, "n1"));
     fleet.wipe("n3");
@@ -138,7 +138,7 @@ fn a_new_node_does_not_serve_a_table_that_only_has_the_usual_name_of_a_strict_nu
 fn a_strict_table_is_told_to_a_node_whose_only_peer_hears_of_it_later() {
     let mut fleet = locked();
     fleet["n1"].connect().ask("tombolo create db7", "+OK|");
-    fleet["n1"].connect().ask("select 2", "+OK|");
+    fleet["n1"].connect().ask("select 2\r\nset k v", "+OK|+OK|");
     fleet.stop("n2 n3");
     until("the log stands still", || has_outage(&fleet, "n1"));
     fleet.wipe("n2");

@@ -82,7 +82,7 @@ fn commands_for_another_kind_say_what_to_do() {
     client.ask("tombolo create t policy last_writer_wins", "+OK|");
     client.ask("select t", "+OK|");
     for line in ["sadd k x", "hset k f v", "zadd k 1 x", "lpush k x"] {
-        client.refused(line, &["WRONGTYPE", "policy=newest"]);
+        client.refused(line, &["WRONGTYPE", "POLICY newest"]);
     }
     client.ask("incr n", ":1|");
     client.ask("setbit k 1 1", ":0|");
@@ -174,6 +174,7 @@ fn a_named_table_has_its_number_on_every_node() {
     two.ask("tombolo create other index 8", "+OK|");
     two.refused("tombolo create third index 8", &["database 8 is the table other"]);
     one.ask("select 9", "+OK|");
+    one.ask("set k v", "+OK|");
     two.refused("tombolo create third index 9", &["database 9 is the table db9"]);
     two.refused("tombolo alter third index 9", &["CREATE gives a table its INDEX"]);
     one.ask("flushall", "+OK|");

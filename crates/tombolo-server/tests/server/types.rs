@@ -576,3 +576,31 @@ fn fields_of_both_sides_have_one_order_and_a_position_is_no_conflict() {
     assert_eq!(conflict.key_text, "h other");
     assert!(matches!(conflict.lost[0].value.as_deref(), Some(b"1" | b"2")));
 }
+
+#[test]
+fn a_table_without_collections_names_the_reason_and_the_alternative() {
+    let servers = pair();
+    let mut client = servers[1].connect();
+    client.ask("hset h f 1", ":1|");
+    let cases = [
+        ("kind ordered_set", ["kind=ordered_set", "KIND set"]),
+        ("owner_down hide", ["owner_down=hide", "KIND bag OWNER_DOWN hide"]),
+        ("policy merge_only", ["its policy", "POLICY newest"]),
+        ("policy last_writer_wins consistency ordered", ["its policy", "POLICY newest"]),
+        ("ttl 900000", ["default TTL", "EXPIRE"]),
+        ("kind bag", ["is a bag", "KIND set"]),
+    ];
+    for (number, (options, parts)) in (1..).zip(cases) {
+        client.ask(&format!("tombolo create t{number} {options} index {number}"), "+OK|");
+        client.ask(&format!("select {number}"), "+OK|");
+        let script = r#"eval "redis.call('hset', 'k', 'f', 1)" 0"#;
+        let writes = ["hset k f 1", "lpush k a", "zadd k 1 a", "xadd k * f 1", script, "sadd k a"];
+        for line in writes.iter().filter(|line| options != "kind bag" || !line.starts_with("sadd"))
+        {
+            client.refused(line, &["WRONGTYPE", parts[0], parts[1]]);
+        }
+        assert!(!servers[1].node.raw_table(&format!("t{number}")).unwrap().was_written());
+    }
+    client.ask("select 0", "+OK|");
+    client.refused("copy h h db 5", &["default TTL"]);
+}

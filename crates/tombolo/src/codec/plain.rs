@@ -91,6 +91,11 @@ pub(crate) fn decode<'v, T: Deserialize<'v>>(bytes: &'v [u8]) -> Result<T, Error
     }
 }
 
+/// Returns true if values of type `T` are stored as they are, so that they sort like their bytes.
+pub(crate) fn is_verbatim<T: DeserializeOwned>() -> bool {
+    matches!(form::<T>(), Form::Text | Form::Bytes)
+}
+
 fn form<'v, T: Deserialize<'v>>() -> Form {
     T::deserialize(Probe).err().unwrap_or(Form::Json)
 }

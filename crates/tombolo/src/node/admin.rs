@@ -8,7 +8,7 @@ use crate::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
 use tombolo_core::Policy;
-use tombolo_core::{AdminError, Declaration, Encoding};
+use tombolo_core::{AdminError, Declaration, Encoding, OwnerDown};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
 
@@ -73,6 +73,10 @@ impl<'n> Admin<'n> {
             if new.owner_down != old.owner_down && table.with(|it| it.has_leases()) {
                 return Err(AdminError::Leases(name.to_owned()));
             }
+            if old.owner_down == OwnerDown::Keep && new.owner_down == OwnerDown::Hide {
+                old.check_alteration(name, &new)?;
+                self.check_owners_are_up(&table)?;
+            }
             if !table.is_strict() {
                 let name = table.declared_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
@@ -88,6 +92,18 @@ impl<'n> Admin<'n> {
         }
     }
 
+    /// Fails if a record of the table belongs to a process that is not up.
+    ///
+    /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
+    /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
+    fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
+        let up = self.node.engine().driver().lock().liveness().up();
+        match table.peek(|machine| machine.records_of_absent_owners(&up)) {
+            0 => Ok(()),
+            records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
+        }
+    }
+
     /// Returns the name of the resolver or version function of a policy, if no member that this
     /// node has met has registered it.
     #[cfg_attr(feature = "raw", visibility::make(pub))]
@@ -95,7 +111,10 @@ impl<'n> Admin<'n> {
         let engine = self.node.engine();
         let name = registered_name(policy)?;
         // A definition brings its function, and declares its table with it.
-        let is_in_use = |it: &RawTable| registered_name(&it.declaration().policy) == Some(name);
+        let is_in_use = |table: &RawTable| {
+            registered_name(&table.declaration().policy) == Some(name)
+                && !table.judging().is_function_missing()
+        };
         let is_known =
             engine.membership().has_function(name) || self.node.raw_tables().iter().any(is_in_use);
         (!is_known).then_some(name)
@@ -141,6 +160,12 @@ impl<'n> Admin<'n> {
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn require_table(self, name: &str) {
         self.node.engine().tables().require(name);
+    }
+
+    /// Undoes [`Admin::require_table`], for a table that will not be created after all.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) fn waive_table(self, name: &str) {
+        self.node.engine().tables().waive(name);
     }
 
     /// Drops a table with all its records, on every node. A node that is down drops it when it

@@ -100,6 +100,22 @@ impl Admin<'_> {
         Ok(self.node.handle.strict.give_number(table, number, self.node.ack.1).await?)
     }
 
+    /// Drops a strict table, and so frees its number, unless the table has had a write. The log
+    /// orders the drop with all writes, so no acknowledged write is lost. A table that was written
+    /// stays, which is not an error.
+    ///
+    /// # Errors
+    ///
+    /// [`CreateError::NoMajority`] or [`CreateError::Uncertain`].
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call may have dropped the table.
+    #[cfg_attr(feature = "raw", visibility::make(pub))]
+    pub(crate) async fn drop_unwritten(self, table: &RawTable) -> Result<(), CreateError> {
+        Ok(self.node.handle.strict.drop_unwritten(table, self.node.ack.1).await?)
+    }
+
     async fn prepare(self) -> Result<(), CreateError> {
         let late = |_| Err(CreateError::NoMajority(self.node.missing().join("; ")));
         timeout(self.node.ack.1, self.node.prepare_strict()).await.unwrap_or_else(late)

@@ -67,6 +67,8 @@ pub(super) enum Change {
     },
     Offset(i64),
     Seats(BTreeMap<u64, String>),
+    /// Drops the table with this id, unless the log has written to it.
+    DropUnwritten(u64),
 }
 
 /// The reason why a change has had no effect.
@@ -156,10 +158,12 @@ impl Catalog {
                     |it: &&RawTable| it.epochs().past().len() + 1 == named.epochs.past().len();
                 known.filter(is_next).map(|_| drop(open(&named))).ok_or(Void::Outdated)
             }
-            Change::Drop(id) => {
-                self.facts.numbers.retain(|_, table| *table != id);
-                self.tables.remove(&TableId(id)).map(drop).ok_or(Void::Outdated)
-            }
+            Change::Drop(id) => self.remove(id),
+            // All nodes have applied the same writes before this entry, so they decide alike.
+            Change::DropUnwritten(id) => match self.tables.get(&TableId(id)) {
+                Some(table) if table.was_written() => Err(Void::Taken(table.name().to_owned())),
+                _ => self.remove(id),
+            },
             Change::Reserve { token, number } => {
                 self.facts.reserved.insert(token, number);
                 Ok(())
@@ -178,6 +182,11 @@ impl Catalog {
         };
         self.facts.version += 1;
         Ok(done.map(|()| self.facts.version))
+    }
+
+    fn remove(&mut self, id: u64) -> Result<(), Void> {
+        self.facts.numbers.retain(|_, table| *table != id);
+        self.tables.remove(&TableId(id)).map(drop).ok_or(Void::Outdated)
     }
 
     fn retire(&mut self, mut seats: BTreeSet<u64>, after: Option<u64>) -> Result<(), Void> {

@@ -251,6 +251,15 @@ impl Strict {
         Ok(self.change_for_all(Change::Drop(table.id().0), patience).await?.is_ok())
     }
 
+    /// Drops a table, unless it has had a write.
+    pub(crate) async fn drop_unwritten(
+        self: &Arc<Self>,
+        table: &RawTable,
+        patience: Duration,
+    ) -> Result<(), Unchanged> {
+        self.change_for_all(Change::DropUnwritten(table.id().0), patience).await.map(drop)
+    }
+
     /// Returns the seats of a node in the group, or else the one that it had last.
     fn seats_of(&self, name: &str) -> BTreeSet<u64> {
         let present = self.group.seats_of(name);

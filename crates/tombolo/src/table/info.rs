@@ -38,6 +38,13 @@ impl RawTable {
         self.epochs().current() > 0
     }
 
+    /// Returns true if this node knows of a write to the table, even if all its records are gone
+    /// again. The result never changes back to false. Alterations are not writes.
+    pub fn was_written(&self) -> bool {
+        // The first test takes no lock.
+        self.records().bytes() > 0 || self.peek(|table| !table.seen().is_empty())
+    }
+
     /// Returns the declaration, size and peers of the table.
     pub fn info(&self) -> TableInfo {
         let view = self.engine().view_of(self);

@@ -264,5 +264,7 @@ async fn a_new_database_is_ordered_and_an_existing_one_keeps_its_consistency() {
     assert_eq!(b.open::<Database>("default").await.unwrap().raw().declaration(), eventual);
     let new = b.open::<Database>("shop").await.unwrap();
     assert_eq!(new.raw().declaration().consistency, Consistency::Ordered);
-    assert!(b.open::<Database>("plain").await.is_err(), "the table takes no collections");
+    let strings = b.open::<Database>("plain").await.unwrap();
+    let error = strings.set::<String>("s").insert("a").await.unwrap_err().to_string();
+    assert!(error.contains("only strings") && error.contains("POLICY newest"), "{error}");
 }

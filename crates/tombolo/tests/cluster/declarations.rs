@@ -4,7 +4,9 @@ use crate::common::{PATIENCE, cluster, cut_apart, heal_all, start, until, value,
 use std::time::Duration;
 use tombolo::raw::RawTable;
 use tombolo::status::Verdict;
-use tombolo::{Ack, CreateError, Declaration, Definition, Kind, Node, Policy, Table};
+use tombolo::{
+    Ack, Bag, CreateError, Database, Declaration, Definition, Encoding, Kind, Node, Policy, Table,
+};
 use tombolo_world::{apply, simulated};
 
 fn of_kind(kind: Kind) -> Declaration {
@@ -144,4 +146,69 @@ async fn a_time_to_live_that_one_island_declared_holds_after_the_split() {
     }
     heal_all(&nodes);
     until("all expire", || tables.iter().all(|it| it.raw().declaration().ttl.is_some())).await;
+}
+
+#[apply(simulated)]
+async fn every_handle_creates_its_table_with_the_policy_newest() {
+    let node = start("a", &[]).await;
+    node.open::<Table<u8, u8>>("table").await.unwrap();
+    node.open::<Bag<u8, u8>>("bag").await.unwrap();
+    node.open::<Database>("database").await.unwrap();
+    node.raw_table_with("raw", Declaration::default()).await.unwrap();
+    for name in ["table", "bag", "database", "raw"] {
+        assert_eq!(node.raw_table(name).unwrap().declaration().policy, Policy::Newest, "{name}");
+    }
+}
+
+#[apply(simulated)]
+async fn a_definition_without_a_policy_opens_a_table_with_any_policy() {
+    type Ages = Table<String, u8>;
+    let first = start("a", &[]).await;
+    let policies = [Policy::LastWriterWins, Policy::MergeOnly, Policy::YieldIsland];
+    for (number, policy) in policies.into_iter().enumerate() {
+        let name = format!("t{number}");
+        let named = Definition::<Ages>::new(&name).policy(policy.clone());
+        first.open(named).await.unwrap().insert("ada", &36).await.unwrap();
+        // This node opens the table before it has joined.
+        let builder = crate::common::builder(&format!("n{number}"));
+        let node = builder.join([first.status().address]).start().await.unwrap();
+        let ages = node.open::<Ages>(&name).await.unwrap();
+        assert_eq!(ages.get("ada").unwrap(), Some(36));
+        assert_eq!(ages.raw().declaration().policy, policy);
+        let other = node.open(Definition::<Ages>::new(&name).policy(Policy::Newest)).await;
+        assert!(matches!(other, Err(CreateError::Mismatch(_))));
+        node.leave().await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_table_with_the_former_default_policy_opens_after_it_was_altered() {
+    let node = start("a", &[]).await;
+    let minute = Duration::from_secs(60);
+    let typed = Declaration { encoding: Encoding::Typed, ..Declaration::last_writer_wins() };
+    node.raw_table_with("t", Declaration { ttl: Some(minute), ..typed.clone() }).await.unwrap();
+    node.admin().alter("t", Declaration { policy: Policy::MergeOnly, ..typed }).await.unwrap();
+    let with_ttl = |ttl| Definition::<Table<u8, u8>>::new("t").ttl(ttl);
+    node.open(with_ttl(minute)).await.unwrap();
+    assert!(matches!(node.open(with_ttl(2 * minute)).await, Err(CreateError::Mismatch(_))));
+}
+
+#[apply(simulated)]
+async fn a_default_bag_keeps_an_add_that_a_delete_did_not_see() {
+    let (nodes, _) = cluster(2).await;
+    let here = nodes[0].open::<Bag<u8, u8>>("rooms").await.unwrap();
+    let there = nodes[1].open::<Bag<u8, u8>>("rooms").await.unwrap();
+    for room in [1, 2] {
+        here.insert(&room, &7).await.unwrap();
+    }
+    cut_apart(&nodes[..1], &nodes[1..]);
+    for room in [1, 2] {
+        here.insert(&room, &7).ack(Ack::Local).await.unwrap();
+    }
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    there.remove_object(&1, &7).ack(Ack::Local).await.unwrap();
+    there.remove(&2).ack(Ack::Local).await.unwrap();
+    assert_eq!(there.len(), 0);
+    heal_all(&nodes);
+    until("both nodes have both objects", || here.len() == 2 && there.len() == 2).await;
 }

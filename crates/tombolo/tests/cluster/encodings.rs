@@ -181,8 +181,9 @@ async fn a_table_keeps_its_encoding() {
     let newest = Declaration { policy: Policy::Newest, ..Declaration::default() };
     node.admin().alter("typed", newest.clone()).await.unwrap();
     node.open::<Table<u8, u8>>(Definition::declared("typed", newest.clone())).await.unwrap();
+    node.open::<Table<u8, u8>>("bytes").await.unwrap().insert(&1, &20).await.unwrap();
+    assert_eq!(*node.raw_table("bytes").unwrap().get(b"1").unwrap(), *b"20");
     let errors = [
-        node.open::<Table<u8, u8>>("bytes").await.unwrap_err(),
         node.raw_table_with("typed", newest).await.unwrap_err(),
         node.open::<Database>("typed").await.unwrap_err(),
     ];

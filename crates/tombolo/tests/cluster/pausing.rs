@@ -207,7 +207,7 @@ async fn a_node_that_joins_during_a_pause_is_served_by_the_paused_one() {
     let _guard = tables[0].pause();
     let before = content(&tables[0]);
     let second = crate::common::start("n2", &[&nodes[0]]).await;
-    let copy = second.raw_table_with("t", Default::default()).await.unwrap();
+    let copy = second.raw_table_with("t", tombolo::Declaration::last_writer_wins()).await.unwrap();
     copy.insert(b"new", b"v", None).unwrap();
     until("the newcomer has all", || copy.len() == 201).await;
     assert_eq!(content(&tables[0]), before, "and the paused table has not moved");

@@ -4,6 +4,9 @@
 {{- if lt (int .Values.replicas) 1 }}
 {{- fail "replicas must be 1 or more: the last node cannot be removed. To stop all, use `helm uninstall`" }}
 {{- end }}
+{{- if and .Values.tables (hasKey .Values.settings "tables") }}
+{{- fail "tables does not go with settings.tables: declare all tables in one of them" }}
+{{- end }}
 {{- if .Values.sites }}
 {{- if semverCompare "<1.35.0-0" .Capabilities.KubeVersion.Version }}
 {{- fail "sites needs Kubernetes 1.35 or later: older versions do not label pods with their region" }}
@@ -136,6 +139,19 @@ spec:
             {{- else if not (hasKey .Values.settings "private-network") }}
             # The Services have no address outside of the Kubernetes cluster.
             - {name: TOMBOLO_PRIVATE_NETWORK, value: "true"}
+            {{- end }}
+            {{- $tables := list }}
+            {{- range $table, $options := .Values.tables }}
+            {{- $words := list $table }}
+            {{- range $key, $value := $options }}
+            {{- /* Helm reads numbers as floats, and would print 100000000 as 1e+08. */}}
+            {{- $text := kindIs "float64" $value | ternary (int64 $value) $value | toString }}
+            {{- $words = append $words (printf "%s=%s" $key $text) }}
+            {{- end }}
+            {{- $tables = append $tables (join " " $words) }}
+            {{- end }}
+            {{- if $tables }}
+            - {name: TOMBOLO_TABLES, value: {{ join "; " $tables | quote }}}
             {{- end }}
             {{- range $key, $value := .Values.settings }}
             - {name: TOMBOLO_{{ $key | upper | replace "-" "_" }}, value: {{ quote $value }}}

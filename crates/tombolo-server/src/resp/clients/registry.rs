@@ -287,6 +287,11 @@ impl ClientInfo {
         receiver
     }
 
+    /// Returns true while the client is in a blocking command, such as `BLPOP`.
+    pub(crate) fn is_blocked(&self) -> bool {
+        lock(&self.unblock).as_ref().is_some_and(|wait| !wait.is_closed())
+    }
+
     /// Ends the wait of the client. Returns false if it does not wait.
     pub(crate) fn unblock(&self, unblock: Unblock) -> bool {
         let waiting = lock(&self.unblock).take();
@@ -319,7 +324,6 @@ impl ClientInfo {
         let redirect = details.cache.map_or(-1, |cache| cache.redirect.unwrap_or(0) as i64);
         let queued = self.queued.load(Ordering::Relaxed);
         let [watched, held] = [&self.watched, &self.held].map(|it| it.load(Ordering::Relaxed));
-        let is_blocked = lock(&self.unblock).as_ref().is_some_and(|wait| !wait.is_closed());
         let _ = write!(
             line,
             " name={} age={} idle={} flags={} db={database} sub={channels} psub={patterns} \
@@ -329,7 +333,7 @@ impl ClientInfo {
             details.name,
             self.age(),
             seconds_since(self.seen.load(Ordering::Relaxed)),
-            details.flags(queued >= 0, is_blocked),
+            details.flags(queued >= 0, self.is_blocked()),
             commands.by_number(self.command.load(Ordering::Relaxed)).map_or("NULL", |it| it.name),
             details.user,
             details.protocol.number(),

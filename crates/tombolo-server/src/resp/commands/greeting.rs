@@ -12,7 +12,6 @@ use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
 use super::clients::check_name;
 use super::row::{Row, boxed, later, now};
 use crate::databases::Selected;
-use crate::declare::PATIENCE;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::session::Session;
 use crate::resp::session::listening::Listening;
@@ -212,27 +211,12 @@ pub(crate) async fn select(session: &mut Session, args: Args<'_>, reply: &mut Re
         known.ok_or_else(|| Failure::other("ERR DB index is out of range"))
     });
     let number = number.transpose()?;
-    let name = number.map_or_else(|| quoted(args.at(1), 256), |number| shared.table_name(number));
-    if number.is_none() {
-        shared.look_up(Some(&name)).await?;
-    }
-    let table = match (shared.node.raw_table(&name), number) {
-        (Some(table), Some(number)) if !shared.is_settled(&table, number) => {
-            shared.open_database(number).await?
-        }
-        (Some(table), _) => table,
-        (None, Some(number)) => shared.open_database(number).await?,
-        (None, None) => {
-            let text =
-                format!("ERR there is no table '{name}'; TOMBOLO CREATE {name} would create it");
-            return Err(Failure::Other(text));
-        }
+    let table = match number {
+        Some(number) => shared.select_number(number).await?,
+        None => shared.select_name(&quoted(args.at(1), 256)).await?,
     };
-    number.map_or(Ok(()), |number| shared.check_fixed(number, table.is_strict()))?;
-    // The first sync of a table that another node has just created takes only milliseconds. A node
-    // that is still joining may take long, so its clients get LOADING from their next command.
-    if !table.is_writable() && shared.node.has_joined() {
-        let _ = tokio::time::timeout(PATIENCE, table.writable()).await;
+    if let Some(number) = number {
+        session.note_opened(&table, number);
     }
     session.select(Selected { table, number });
     match session.queue {

@@ -1,16 +1,16 @@
 //! TOMBOLO subcommands on the cluster and its tables.
 
+use tombolo::Policy;
 use tombolo::status::{
     HeldStatus, LinkStatus, MemberStatus, PreviewStatus, SiteStatus, StrictStatus, TableStatus,
 };
-use tombolo::{Declaration, Policy};
 use tombolo_redis::protocol::{Args, Failure, Reply, parse_i64, quoted, whole_name};
 use tombolo_redis::spec::{ADMIN, Category, Done, Group, Scope, Spec, WHILE_JOINING};
 use tombolo_redis::{DATABASES, LEASE_ROWS};
 
 use super::config::parse_memory;
 use super::row::{Row, boxed, help, later, now, on_data};
-use crate::declare::{DeclarationChanges, Field};
+use crate::declare::{DeclarationChanges, Field, TableSpec};
 use crate::operate::OperationError;
 use crate::resp::session::Session;
 use crate::resp::{failure, policies};
@@ -129,7 +129,7 @@ fn link(reply: &mut Reply, link: &LinkStatus) {
 }
 
 fn table(reply: &mut Reply, table: &TableStatus) {
-    reply.map(14);
+    reply.map(15);
     reply.field("name").text(&table.name);
     reply.field("declaration").text(&table.declaration.to_string());
     reply.field("epoch").unsigned(table.epoch.into());
@@ -138,6 +138,7 @@ fn table(reply: &mut Reply, table: &TableStatus) {
     reply.field("hidden").unsigned(table.hidden);
     reply.field("siblings").unsigned(table.siblings as u64);
     reply.field("undecided").unsigned(table.ledger.undecided as u64);
+    reply.field("function_missing").boolean(table.missing_function.is_some());
     reply.field("conflicts").unsigned(table.ledger.kept as u64);
     reply.field("fingerprint").text(&format!("{:016x}", table.fingerprint));
     reply.field("writable").boolean(table.writable);
@@ -253,47 +254,45 @@ fn fingerprint(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done
 }
 
 async fn create(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
-    let (name, mut declaration, index) = parse_create(args)?;
-    prepare(session, &name, &mut declaration.policy).await?;
-    let node = &session.shared.node;
-    declare::check_room(node, &name).map_err(failure::of_write)?;
-    session.shared.create_table(&name, declaration, index).await?;
+    let spec = parse_create(args)?;
+    check_may_choose(session, spec.name(), &spec.declaration().policy)?;
+    let shared = &session.shared;
+    shared.pending_tables.wait_for(spec.name(), spec.number()).await?;
+    declare::check_room(&shared.node, spec.name()).map_err(failure::of_write)?;
+    crate::resp::create::create(&shared.node, &shared.settings, &spec).await?;
     reply.ok();
     Ok(())
 }
 
-fn parse_create(args: Args<'_>) -> Result<(String, Declaration, Option<u8>), Failure> {
-    // Invalid UTF-8 becomes replacement characters, which `check_name` refuses.
-    let name = String::from_utf8_lossy(args.at(2)).into_owned();
-    declare::check_name(&name).map_err(|text| Failure::Other(format!("ERR {text}")))?;
+fn parse_create(args: Args<'_>) -> Result<TableSpec, Failure> {
+    // Invalid UTF-8 becomes replacement characters, which no name may have.
+    let name = String::from_utf8_lossy(args.at(2));
     let (changes, index) = parse_changes(args)?;
-    let declaration = changes.declaration();
-    // An invalid declaration fails here, before the command has to wait.
-    declaration.check().map_err(|error| Failure::Other(format!("ERR {error}")))?;
-    Ok((name, declaration, index))
+    let spec = TableSpec::new(&name, changes.declaration(), index);
+    spec.map_err(|text| Failure::Other(format!("ERR {text}")))
 }
 
 async fn alter(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
     let (mut changes, index) = parse_changes(args)?;
     if index.is_some() {
-        let text = "ERR CREATE gives a table its INDEX, also one that is there already";
-        return Err(Failure::other(text));
+        return Err(Failure::Other(format!("ERR {}", declare::INDEX_NOT_ALTERED)));
     }
     let name = whole_name(args.at(2));
     if let Some(policy) = &mut changes.policy {
         operate::table(&session.shared.node, &name)?;
-        prepare(session, &name, policy).await?;
+        check_may_choose(session, &name, policy)?;
+        policies::prepare(&session.shared.node, &name, policy).await?;
     }
     operate::alter(&session.shared.node, &name, changes).await?;
     reply.ok();
     Ok(())
 }
 
-async fn prepare(session: &mut Session, table: &str, policy: &mut Policy) -> Done {
+fn check_may_choose(session: &mut Session, table: &str, policy: &Policy) -> Done {
     if !policies::may_choose(session.record_rights(), table, policy) {
         return Err(Failure::NoPermission(policies::NEEDED.to_owned()));
     }
-    Ok(policies::prepare(&session.shared.node, table, policy).await?)
+    Ok(())
 }
 
 async fn drop(session: &mut Session, args: Args<'_>, reply: &mut Reply) -> Done {
@@ -367,15 +366,15 @@ mod tests {
     #[test]
     fn declarations_are_parsed() {
         let parsed = |line| with_args(line, |args| parse_create(args).unwrap());
-        assert_eq!(parsed("tombolo create sessions").0, "sessions");
-        let (name, declaration, index) = parsed(
+        assert_eq!(parsed("tombolo create sessions").name(), "sessions");
+        let spec = parsed(
             "tombolo create a.b index 7 policy LAST_VERSION(/V,per=/Id) kind Bag MERGE hold \
              owner_down HIDE TTL 60000",
         );
-        assert_eq!((name.as_str(), index), ("a.b", Some(7)));
+        assert_eq!((spec.name(), spec.number()), ("a.b", Some(7)));
         let text = "kind=bag policy=last_version(/V,per=/Id) owner_down=hide merge=hold \
              ttl=60000ms";
-        assert_eq!(declaration.to_string(), text);
+        assert_eq!(spec.declaration().to_string(), text);
     }
 
     #[test]

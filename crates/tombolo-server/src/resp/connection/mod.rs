@@ -392,6 +392,9 @@ impl Connection {
         if writes.take_untold() {
             shared.notifier.catch_up(table);
         }
+        if self.session.provisional != 0 {
+            self.session.confirm_numbers()?;
+        }
         if self.session.outbox.held() > 0 {
             // Boxed, so that idle connections have no room for it.
             Box::pin(self.session.empty_outbox()).await;

@@ -51,6 +51,7 @@ impl Connection {
             }
             step = match (step, &mut pop) {
                 (Step::Done, _) => break,
+                (Step::FollowNumber, _) => self.after_following().await?,
                 (Step::Paused, _) => self.after_pause(&mut blocked).await?,
                 (Step::Empty, Some(pop)) => self.after_arrival(pop, &mut blocked).await?,
                 (Step::Empty, None) => unreachable!("only a blocking command finds nothing"),
@@ -146,6 +147,21 @@ impl Connection {
         dispatch::again(&mut self.session, args, has_turn, &mut self.reply)
     }
 
+    /// Selects the connection's database number again, and begins the current command anew.
+    async fn after_following(&mut self) -> io::Result<Step> {
+        let followed = self.session.follow_number().await;
+        if self.session.closes || !self.session.follows_user() {
+            return Err(io::Error::other("the selected database is another table now"));
+        }
+        self.session.meter.restart();
+        if let Err(failure) = followed {
+            dispatch::refuse_unread(&mut self.session, failure, &mut self.reply);
+            return Ok(Step::Done);
+        }
+        let args = self.parser.args(self.read_buffer.unread());
+        Ok(dispatch::begin(&mut self.session, args, &mut self.reply))
+    }
+
     async fn after_barrier(&mut self) -> Step {
         // The session keeps the result, and the next attempt reports a failure.
         let _ = self.session.pass_barrier(&self.session.table.clone()).await;
@@ -166,6 +182,10 @@ impl Connection {
         pop: &mut Pop,
         blocked: &mut Option<Blocked>,
     ) -> io::Result<Step> {
+        // From now on, `close_renumbered` sees that the client is blocked.
+        if self.session.has_moved() {
+            return Err(io::Error::other("the selected database is another table now"));
+        }
         pop.take_place(self.session.ticket);
         let woken = self.block(pop.wait(), blocked).await?;
         if let Ok(true) = woken {

@@ -36,6 +36,7 @@ pub(crate) async fn execute_long(
             // Opening the database would create it.
             session.authorize_database(number)?;
             let table = session.shared.open_database(number).await?;
+            session.note_opened(&table, number);
             session.select(Selected { table, number: Some(number) });
             attempt(session, home.number, args, reply).await
         }

@@ -66,6 +66,7 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     }
     session.authorize_database(transfer.database)?;
     let there = session.shared.open_database(transfer.database).await?;
+    session.note_opened(&there, transfer.database);
     if there.is_typed() || there.kind() == Kind::Bag {
         let text = "WRONGTYPE the other database is kind=bag or is typed";
         return Err(Failure::other(text));

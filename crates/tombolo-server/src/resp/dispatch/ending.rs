@@ -13,6 +13,8 @@ use crate::resp::statistics::Words;
 pub(crate) enum Step {
     /// The reply is written.
     Done,
+    /// The command has not begun, because the selected database number may mean another table now.
+    FollowNumber,
     /// The command waits for the end of a pause.
     Paused,
     /// The command waits for the end of a large transaction.
@@ -87,7 +89,7 @@ pub(super) fn replace_if_failed(session: &Session, done: Done, start: usize, rep
     reply.error(&error);
 }
 
-/// Refuses a command that was too large to be read.
+/// Refuses a command that has not begun, such as one that was too large to be read.
 pub(crate) fn refuse_unread(session: &mut Session, failure: Failure, reply: &mut Reply) {
     received(session, None);
     if let Some(queue) = &mut session.queue {

@@ -50,6 +50,10 @@ fn first_attempt(
     reply: &mut Reply,
 ) -> Result<Step, Failure> {
     let found = session.shared.commands.resolve(args);
+    // This precedes the checks, so that they apply to the table that the command will use.
+    if session.provisional != 0 && matches!(found, Ok(Some(spec)) if session.must_follow(spec)) {
+        return Ok(Step::FollowNumber);
+    }
     received(session, *found.as_ref().unwrap_or(&None));
     let checked = found.and_then(|found| {
         let spec = found.ok_or_else(|| unknown(session, args))?;

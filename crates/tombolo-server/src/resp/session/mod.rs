@@ -5,6 +5,7 @@ pub(super) mod listening;
 pub(super) mod login;
 pub(super) mod meter;
 mod outbox;
+mod provisional;
 pub(super) mod queue;
 mod rights;
 mod state;

@@ -108,6 +108,11 @@ impl Tables {
         self.required.lock().insert(name.to_owned());
     }
 
+    /// Undoes [`Self::require`].
+    pub(crate) fn waive(&self, name: &str) {
+        self.required.lock().remove(name);
+    }
+
     /// Returns the names of the required tables that have not opened yet.
     pub(crate) fn unopened(&self) -> Vec<String> {
         let mut required = self.required.lock();

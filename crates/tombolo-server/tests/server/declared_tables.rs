@@ -1,0 +1,181 @@
+//! The tables of the configuration.
+
+use serde_json::{Value, json};
+use tombolo::{Consistency, Declaration, Evict, Kind, OwnerDown, Policy};
+use tombolo_server::TableSpec;
+use tombolo_server::resp::Settings;
+use tombolo_world::{apply, simulated};
+
+use crate::support::fleet::{Fleet, insist};
+use crate::support::until;
+
+const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+fn spec(name: &str, declaration: Declaration, number: u8) -> TableSpec {
+    TableSpec::new(name, declaration, Some(number)).unwrap()
+}
+
+fn rooms() -> TableSpec {
+    let bag =
+        Declaration { kind: Kind::Bag, owner_down: OwnerDown::Hide, ..Declaration::default() };
+    spec("rooms", bag, 4)
+}
+
+fn locks() -> TableSpec {
+    spec("locks", Declaration::database(Consistency::Strict), 7)
+}
+
+fn declaring(tables: impl Into<Vec<TableSpec>>) -> Settings {
+    Settings { tables: tables.into(), ..Settings::default() }
+}
+
+fn declaration(fleet: &Fleet, node: &str, table: &str) -> Declaration {
+    fleet[node].node.raw_table(table).unwrap().declaration()
+}
+
+/// Returns the name of the table that a client gets for a number.
+fn table_of(fleet: &Fleet, node: &str, number: u8) -> String {
+    let info = fleet.database(node, number).call("client info");
+    info.as_str().unwrap().rsplit("table=").next().unwrap().trim().to_owned()
+}
+
+#[apply(simulated)]
+fn declared_tables_exist_before_the_first_client() {
+    let mut fleet = Fleet::new("n1");
+    fleet.stop("n1");
+    fleet.settings = declaring([rooms(), locks()]);
+    fleet.expect = Some(3);
+    for _ in 0..2 {
+        NODES.iter().for_each(|name| fleet.wipe(name));
+        fleet.start("n1 n2 n3");
+        for name in NODES {
+            let mut client = fleet[name].connect();
+            insist(&mut client, "select 4");
+            insist(&mut client, &format!("sadd hall {name}"));
+            insist(&mut client, "select 7");
+        }
+        for name in NODES {
+            assert_eq!([4, 7].map(|number| table_of(&fleet, name, number)), ["rooms", "locks"]);
+            assert_eq!(declaration(&fleet, name, "rooms"), *rooms().declaration());
+            assert!(!fleet.tables(name).iter().any(|table| table.starts_with("db")));
+            until("all members", || fleet.database(name, 4).call("scard hall") == 3);
+        }
+        fleet.stop("n1 n2 n3");
+    }
+}
+
+#[apply(simulated)]
+fn the_clients_of_other_nodes_get_a_table_that_one_node_declares() {
+    let mut fleet = Fleet::new("n1 n2");
+    let mut client = fleet.database("n1", 4);
+    fleet.settings = declaring([rooms()]);
+    fleet.start("n3");
+    until("n3 is ready", || fleet["n3"].node.status().ready);
+    assert_eq!(table_of(&fleet, "n3", 4), "rooms");
+    client.ask("sadd hall ada", ":1|");
+    assert_eq!(fleet.database("n3", 4).call("smembers hall"), json!(["ada"]));
+}
+
+#[apply(simulated)]
+fn the_cluster_wins_over_the_configuration() {
+    let mut fleet = Fleet::new("n1 n2");
+    fleet.database("n1", 5).ask("set k v", "+OK|");
+    fleet["n1"].connect().ask("tombolo create rooms ttl 900000", "+OK|");
+    let before = declaration(&fleet, "n1", "rooms");
+    fleet.settings = declaring([rooms(), spec("late", Declaration::default(), 5)]);
+    fleet.start("n3");
+    assert_eq!([4, 5].map(|number| table_of(&fleet, "n3", number)), ["rooms", "db5"]);
+    assert_eq!(fleet.database("n3", 5).call("get k"), "v");
+    assert_eq!(declaration(&fleet, "n3", "rooms"), before);
+    fleet["n3"].connect().ask("select late", "+OK|");
+}
+
+#[apply(simulated)]
+fn nodes_with_different_configurations_agree_and_become_ready() {
+    let mut fleet = Fleet::new("n1");
+    fleet.stop("n1");
+    fleet.wipe("n1");
+    fleet.expect = Some(3);
+    let merge_only = Declaration { policy: Policy::MergeOnly, ..Declaration::default() };
+    let specs = [rooms(), spec("rooms", merge_only, 4), spec("other", Declaration::default(), 4)];
+    for (name, spec) in NODES.into_iter().zip(specs) {
+        fleet.settings = declaring([spec]);
+        fleet.start(name);
+    }
+    let owners = NODES.map(|name| table_of(&fleet, name, 4));
+    assert!(owners[0] != "db4" && owners.iter().all(|it| *it == owners[0]), "{owners:?}");
+    fleet.until_whole();
+    assert_eq!(declaration(&fleet, "n1", "rooms"), declaration(&fleet, "n2", "rooms"));
+}
+
+#[apply(simulated)]
+fn a_strict_table_that_must_wait_delays_no_other_and_gets_no_stand_in() {
+    let mut fleet = Fleet::new("n1 n2 n3");
+    fleet.isolate("n3");
+    fleet.stop("n2");
+    fleet.settings = declaring([locks(), rooms()]);
+    fleet.start("n2");
+    let mut client = fleet["n2"].connect();
+    insist(&mut client, "select 4");
+    insist(&mut client, "sadd hall ada");
+    client.refused("select 7", &["LOADING table locks is being created", "n3 is away"]);
+    assert!(!fleet["n2"].node.status().ready);
+    fleet.heal();
+    assert_eq!(table_of(&fleet, "n2", 7), "locks");
+}
+
+#[apply(simulated)]
+fn a_node_without_a_majority_serves_its_other_declared_tables_after_a_restart() {
+    let mut fleet = Fleet::with("n1 n2 n3", declaring([locks(), rooms()]));
+    insist(&mut fleet.database("n1", 7), "set lock ada");
+    fleet.until_voters("n1", "n1 n2 n3");
+    fleet.stop("n3 n2 n1");
+    fleet.start("n1");
+    fleet.database("n1", 4).ask("sadd hall ada", ":1|");
+}
+
+#[apply(simulated)]
+fn a_dropped_table_is_created_again_at_the_next_start() {
+    let mut fleet = Fleet::with("n1 n2", declaring([rooms()]));
+    fleet.database("n2", 4).ask("sadd hall ada", ":1|");
+    fleet["n1"].connect().ask("tombolo drop rooms", "+OK|");
+    until("it is gone", || fleet["n2"].node.raw_table("rooms").is_none());
+    assert!(fleet.servers().all(|server| server.node.status().ready));
+    fleet.stop("n2");
+    fleet.start("n2");
+    assert_eq!(table_of(&fleet, "n2", 4), "rooms");
+    assert_eq!(fleet.database("n2", 4).call("scard hall"), 0);
+}
+
+#[apply(simulated)]
+fn a_declared_table_keeps_its_eviction_policy() {
+    let cache =
+        spec("cache", Declaration { evict: Evict::VolatileTtl, ..Declaration::default() }, 2);
+    let settings = Settings { maxmemory_policy: Some(Evict::AllKeysLru), ..declaring([cache]) };
+    let mut fleet = Fleet::with("n1", settings);
+    fleet.database("n1", 2);
+    fleet.stop("n1");
+    fleet.settings.maxmemory_policy = Some(Evict::AllKeysLfu);
+    fleet.start("n1");
+    fleet.database("n1", 2);
+    let stored = || fleet["n1"].node.raw_table("tombolo:settings")?.get(b"maxmemory-policy");
+    until("the setting applies", || stored().is_some_and(|it| *it == *b"allkeys-lfu"));
+    assert_eq!(declaration(&fleet, "n1", "cache").evict, Evict::VolatileTtl);
+}
+
+#[apply(simulated)]
+fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
+    let lua = Declaration { policy: Policy::Lua("union".to_owned()), ..Declaration::default() };
+    let fleet = Fleet::with("n1 n2", declaring([spec("carts", lua, 4)]));
+    let mut clients = ["n1", "n2"].map(|name| fleet.database(name, 4));
+    fleet.isolate("n1");
+    clients[0].ask("set k a", "+OK|");
+    clients[1].ask("set k b", "+OK|");
+    fleet.heal();
+    until("both values", || clients[0].call("tombolo siblings k")[1] != Value::Null);
+    crate::deciding::load(&mut clients[0], "return 'decided'");
+    for client in &mut clients {
+        until("the function decides", || client.call("get k") == "decided");
+    }
+    clients[1].ask("tombolo create carts policy lua(union) index 4", "+OK|");
+}
