@@ -6,6 +6,7 @@
 mod arrows;
 mod assignments;
 mod boundary;
+mod coverage;
 mod futures;
 mod imports;
 mod layers;
@@ -67,6 +68,7 @@ pub fn run() -> Result<ExitCode> {
     violations.extend(names::check(&files));
     violations.extend(packages::check(&files));
     violations.extend(references::check(&files)?);
+    violations.extend(coverage::check(&files)?);
     for file in &files {
         violations.extend(words::check_text(file));
         if file.path.ends_with(".rs") {

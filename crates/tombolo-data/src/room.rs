@@ -30,9 +30,10 @@ impl Room {
         bytes == 0 || self.excess(bytes) == 0 && self.pressure <= tolerated
     }
 
-    /// Returns the bytes of `changes` that have to ask for room. A value may always replace one
-    /// that is at least as long, and deletes and changes of an expiry always pass. `replaced` gives
-    /// the size of the value that a record holds.
+    /// Returns the bytes of `changes` that have to ask for room. A value may always replace
+    /// values that are together at least as long, so a full node can resolve a conflict. Deletes
+    /// and changes of an expiry always pass. `replaced` gives the total size of the values that a
+    /// write of a record replaces.
     pub(crate) fn needed<'c>(
         self,
         changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,

@@ -309,6 +309,7 @@ impl Node {
             self.snapshots.as_deref(),
         );
         status.risks = report::risks::of(&status, &self.engine().membership().profiles());
+        status.risks.extend(report::risks::hidden_collections(&self.raw_tables()));
         status
     }
 
