@@ -155,7 +155,7 @@ def check(args, folder, nodes, file):
         return False
     exported = f"{folder}/export.rdb"
     back = args.back or args.server
-    subprocess.run([nodes.binary, "export", exported, "--for", server_name(back),
+    subprocess.run([nodes.binary, "export", exported, "--for", server_name(back), "--allow-incomplete",
                     "--resp", f"127.0.0.1:{nodes.ports[0]}"], check=True)
     with server(back, folder, port, exported):
         after = content(port)

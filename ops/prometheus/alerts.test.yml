@@ -182,6 +182,22 @@ tests:
             exp_annotations:
               summary: 2 keys of table carts wait for a decision
               runbook: docs/alerts.md#tomboloconflictswait
+  - name: TomboloConflictFunctionMissing
+    interval: 1m
+    input_series:
+      - series: 'tombolo_table_function_missing{job="tombolo", instance="n1", table="carts"}'
+        values: '1x9'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TomboloConflictFunctionMissing
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              job: tombolo
+              table: carts
+            exp_annotations:
+              summary: Table carts lacks its conflict function
+              runbook: docs/alerts.md#tomboloconflictfunctionmissing
   - name: TomboloTableApart
     interval: 1m
     input_series:

@@ -77,6 +77,14 @@ groups:
         annotations:
           summary: "{{ $value }} keys of table {{ $labels.table }} wait for a decision"
           runbook: docs/alerts.md#tomboloconflictswait
+      - alert: TomboloConflictFunctionMissing
+        expr: max by (job, table) (tombolo_table_function_missing) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Table {{ $labels.table }} lacks its conflict function"
+          runbook: docs/alerts.md#tomboloconflictfunctionmissing
       - alert: TomboloTableApart
         expr: max by (job, table) (tombolo_table_held_apart) > 0
         for: 5m

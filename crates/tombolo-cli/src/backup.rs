@@ -2,11 +2,12 @@
 
 use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
-use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
+use tombolo::Policy;
 use tombolo::backup::RestoredTable;
 use tombolo::raw::Tally;
+use tombolo::status::TableStatus;
 use tombolo_platform::disk::{File, NewFile};
 use tombolo_server::http::view::{RestoreView, RestoringView};
 
@@ -42,14 +43,51 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
         Ok(downloaded?)
     })?;
     print_line(format!("{} in {}", bytes(count), args.file.display()));
-    Ok(ExitCode::SUCCESS)
+    let mut has_all_texts = true;
+    for table in saved_tables(api, args).unwrap_or_default() {
+        has_all_texts &= !warn_of_missing_text(&table);
+        warn_of_undecided_keys(&table);
+    }
+    Ok(status_of(has_all_texts))
+}
+
+/// The tables of the backup, if the node tells its status.
+fn saved_tables(api: &Api, args: &BackupArgs) -> Option<Vec<TableStatus>> {
+    let mut tables = api.status(STATUS_WITHIN).ok()?.tables;
+    tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
+    Some(tables)
 }
 
 /// The number of records that the backup will have, if the node tells it.
 fn records(api: &Api, args: &BackupArgs) -> Option<u64> {
-    let mut tables = api.status(STATUS_WITHIN).ok()?.tables;
-    tables.retain(|table| args.table.as_ref().is_none_or(|only| *only == table.name));
-    Some(tables.iter().map(|table| table.records as u64).sum())
+    Some(saved_tables(api, args)?.iter().map(|table| table.records as u64).sum())
+}
+
+/// Prints a warning, and returns true, if the node had no text of the table's Lua function to save.
+fn warn_of_missing_text(table: &TableStatus) -> bool {
+    let (Policy::Lua(_), Some(alarm)) = (&table.declaration.policy, &table.missing_function) else {
+        return false;
+    };
+    let name = &table.name;
+    print_line(format!("warning: table {name} is saved without its Lua text, because {alarm}"));
+    true
+}
+
+/// Prints a warning if the backup has only one of several concurrent values of some keys.
+fn warn_of_undecided_keys(table: &TableStatus) {
+    let keys = match table.declaration.policy {
+        // A daemon decides none of these, but counts none as undecided while a node is down.
+        Policy::MergeOnly | Policy::Resolve(_) => table.siblings,
+        _ => table.ledger.undecided,
+    };
+    if keys > 0 {
+        print_line(format!(
+            "warning: table {} has {} keys with concurrent values, and the backup has only the \
+             value that this node shows. See `tombolo conflicts`",
+            table.name,
+            grouped(keys as u64)
+        ));
+    }
 }
 
 /// Passes a backup on, and counts its records. The node compresses it while it sends it, so the
@@ -105,7 +143,8 @@ pub(crate) fn write_whole<T>(
 /// Runs `tombolo restore`. A dry run comes first, so that a damaged file leads to no write at all.
 pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     let mut view = send(api, args, true)?;
-    if let Some(table) = args.table.as_ref().filter(|_| view.tables.is_empty()) {
+    let is_listed = |name: &String| view.tables.iter().any(|table| table.name == *name);
+    if let Some(table) = args.table.as_ref().filter(|name| !is_listed(name)) {
         bail!("the backup has no table {table:?}. --dry-run without --table lists its tables");
     }
     if !args.dry_run {
@@ -117,7 +156,10 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         })?;
     }
     print_line(if view.dry_run { "would be done:" } else { "done:" });
-    view.tables.iter().for_each(|table| print_line(line(table, args.exact)));
+    for table in &view.tables {
+        print_line(line(table, args.exact));
+        remarks(table).iter().for_each(|remark| print_line(format!("    {remark}")));
+    }
     if view.tables.is_empty() {
         print_line("  nothing: the backup has no table to restore");
     }
@@ -128,8 +170,8 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
         let down = view.down.join(", ");
         print_line(format!("not on these members until they return: {down}"));
     }
-    // A table that is declared differently here was skipped. The exit status has to say so.
-    Ok(status_of(view.tables.iter().all(|table| table.refused.is_none())))
+    // A table that was skipped, or that lacks its Lua text, needs an operator.
+    Ok(status_of(view.tables.iter().all(|table| table.refused.is_none() && !table.lacks_lua_text)))
 }
 
 fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
@@ -142,8 +184,9 @@ fn send(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreV
     }
     let length = metadata.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", escaped(table)));
-    let path =
-        format!("restore?dry_run={dry_run}&exact={}{}", args.exact, table.unwrap_or_default());
+    let table = table.unwrap_or_default();
+    let adopt = if args.adopt { "&adopt=true" } else { "" };
+    let path = format!("restore?dry_run={dry_run}&exact={}{table}{adopt}", args.exact);
     let doing = if dry_run { "checking" } else { "restoring" };
     // The bytes that were sent say little: the sockets hold megabytes, which are seconds of work.
     let done = || {
@@ -169,4 +212,19 @@ fn line(table: &RestoredTable, exact: bool) -> String {
         "  table {name}{new}: {added} added, {changed} changed, {same} the same, \
          {expired} expired and left out{deleted}"
     )
+}
+
+/// Returns what an operator must know about a restored table beyond its counts.
+fn remarks(table: &RestoredTable) -> Vec<String> {
+    let owned = (table.owned > 0).then(|| {
+        let records = if table.owned == 1 { "record" } else { "records" };
+        format!(
+            "{} {records} left out, because the table has owner_down=hide: its records end with \
+             their lease or node, and restored ones would outlast them. Their owners write them \
+             again; --adopt gives them to this node instead",
+            grouped(table.owned)
+        )
+    });
+    let policy = table.kept_policy.as_ref().map(|both| format!("the policy stays: {both}"));
+    owned.into_iter().chain(policy).chain(table.missing_function.clone()).collect()
 }

@@ -92,12 +92,21 @@ struct Report {
     verdict: Verdict,
     strict: Option<StrictStatus>,
     risks: Vec<Risk>,
+    #[serde(default)]
+    tables: Vec<TableReport>,
+}
+
+/// The part of a table's status that is shown.
+#[derive(Deserialize)]
+struct TableReport {
+    name: String,
+    missing_function: Option<String>,
 }
 
 /// Prints the risks that a node names. Returns true if it sees the whole cluster, and no risk.
 fn check_cluster(api: &Api) -> Result<bool, ApiError> {
     let report: Report = api.get("status")?;
-    let Report { name, cluster, verdict, strict, risks } = report;
+    let Report { name, cluster, verdict, strict, risks, tables } = report;
     let blind_spot = match verdict {
         Verdict::Joining => Some("has not joined its cluster: check again when it has"),
         Verdict::Down | Verdict::Split => {
@@ -110,6 +119,11 @@ fn check_cluster(api: &Api) -> Result<bool, ApiError> {
     }
     if strict.is_some_and(|group| group.has_fault()) {
         print_line(format!("the strict tables have a fault on {name}: see `tombolo status`"));
+    }
+    for table in &tables {
+        if let Some(alarm) = &table.missing_function {
+            print_line(format!("table {}: {alarm}", table.name));
+        }
     }
     let found = match risks.len() {
         0 => "no known risk".to_owned(),

@@ -12,6 +12,9 @@ pub type Exit = anyhow::Result<ExitCode>;
 /// Exit status of a command that could not begin. clap uses the same for unknown flags.
 pub const NOT_BEGUN: u8 = 2;
 
+/// Exit status of an export that has written its file, but has left data out.
+pub const INCOMPLETE: u8 = 3;
+
 /// Exit status of a command that answers a question: 0 for yes, 1 for no.
 pub fn status_of(is_yes: bool) -> ExitCode {
     ExitCode::from(u8::from(!is_yes))

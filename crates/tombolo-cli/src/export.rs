@@ -8,13 +8,13 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
 use tombolo_platform::disk::File;
-use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader};
+use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader, WARNING};
 
 use crate::backup::write_whole;
 use crate::client::{Client, NodeAddress};
-use crate::exit::Exit;
+use crate::exit::{Exit, INCOMPLETE};
 use crate::progress::Reading;
-use crate::terminal::print_line;
+use crate::terminal::{print_error, print_line};
 use crate::text::{bytes, grouped};
 use crate::transfer;
 
@@ -34,6 +34,10 @@ pub struct ExportArgs {
     /// 7.2 and later alike, and the export fails if they share no encoding for some data.
     #[arg(long = "for", value_name = "SERVER", value_parser = known_server)]
     pub server: Option<String>,
+    /// Ends with status 0 even if the file lacks data, such as a table without a database number.
+    /// Without this option, such a file is written too, but the status is 3.
+    #[arg(long)]
+    pub allow_incomplete: bool,
     /// The node to ask.
     #[command(flatten)]
     pub node: NodeAddress,
@@ -50,12 +54,13 @@ struct Summary {
     libraries: u64,
     size: u64,
     left_out: Vec<String>,
+    warnings: Vec<String>,
 }
 
 /// Runs `tombolo export`. The file gets its final name only once it is complete and checked.
 pub fn run(args: &ExportArgs) -> Exit {
     let mut client = Client::to_node(&args.node.resp, PATIENCE)?;
-    let Summary { keys, libraries, size, left_out } = write_whole(&args.file, |out| {
+    let Summary { keys, libraries, size, left_out, warnings } = write_whole(&args.file, |out| {
         download(&mut client, args.server.as_deref(), out)?;
         let file = &mut **out.get_mut();
         let size = file.stream_position()?;
@@ -67,10 +72,18 @@ pub fn run(args: &ExportArgs) -> Exit {
     let file = args.file.display();
     print_line(format!("{} in {file}; keys: {keys}, libraries: {libraries}", bytes(size)));
     left_out.iter().for_each(|note| print_line(format!("left out: {note}")));
+    warnings.iter().for_each(|note| print_line(format!("warning: {note}")));
     if args.server.is_none() {
         print_line("Valkey loads it, and Redis 7.2 or later. An older Redis or KeyDB needs --for");
     }
-    Ok(ExitCode::SUCCESS)
+    if left_out.is_empty() || args.allow_incomplete {
+        return Ok(ExitCode::SUCCESS);
+    }
+    print_error(format!(
+        "{file} is written, but lacks the data that is listed as left out. If you do not need that \
+         data, add --allow-incomplete"
+    ));
+    Ok(INCOMPLETE.into())
 }
 
 fn download(
@@ -118,6 +131,9 @@ fn summarize(input: impl Read, is_for_one: bool) -> anyhow::Result<Summary> {
             }
             Entry::Aux { name, value } if name == LEFT_OUT.as_bytes() => {
                 summary.left_out.push(String::from_utf8_lossy(&value).into_owned());
+            }
+            Entry::Aux { name, value } if name == WARNING.as_bytes() => {
+                summary.warnings.push(String::from_utf8_lossy(&value).into_owned());
             }
             _ => {}
         }

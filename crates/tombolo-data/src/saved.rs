@@ -270,10 +270,20 @@ impl Item<'_> {
 
 /// Writes encoded pieces in their order. A [`Value::Missing`] that was saved deletes its key.
 ///
+/// Each key gets exactly its saved expiry. A key that had none, because it is older than the
+/// table's default TTL, does not get that TTL now.
+///
 /// # Errors
 ///
 /// [`TransactionError`]. [`TransactionError::WrongType`] also stands for bytes that are no pieces.
-pub fn restore(
+pub fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<(), TransactionError> {
+    let default_ttl = transaction.start.rules.ttl.take();
+    let result = write_pieces(transaction, pieces);
+    transaction.start.rules.ttl = default_ttl;
+    result
+}
+
+fn write_pieces(
     transaction: &mut Transaction<'_>,
     mut pieces: &[u8],
 ) -> Result<(), TransactionError> {
@@ -313,9 +323,8 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Begins to compare the key of `piece`, whose value in a table at `now` is `held`. With
-    /// `has_ttl`, the table gives an expiry to every value that has none.
-    pub fn begin(piece: &Piece<'_>, held: Value<'_>, has_ttl: bool, now: Millis) -> Comparison {
+    /// Begins to compare the key of `piece`, whose value in a table at `now` is `held`.
+    pub fn begin(piece: &Piece<'_>, held: Value<'_>, now: Millis) -> Comparison {
         let remaining = Remaining::of(held.clone());
         let of = piece.of();
         let is_alike = match (&piece.content, &held) {
@@ -325,7 +334,6 @@ impl Comparison {
         let found = match held {
             Value::Missing => Found::Missing,
             _ if !is_alike => Found::Different,
-            _ if piece.expires.is_none() && has_ttl => Found::Same,
             held if piece.expires == millis(held.clone().expires()) => Found::Same,
             _ => Found::Different,
         };

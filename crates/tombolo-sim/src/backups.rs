@@ -90,7 +90,7 @@ fn restore(transaction: &mut Transaction<'_>, keys: &[(Vec<u8>, Vec<u8>)]) -> Op
         saved::restore(transaction, saved).expect("a transaction without a limit takes any key");
         let (piece, _) = saved::Piece::decode(saved).expect("it was encoded above");
         let (found, restored) = transaction.value(key, |value| {
-            let mut comparison = saved::Comparison::begin(&piece, value.clone(), false, now);
+            let mut comparison = saved::Comparison::begin(&piece, value.clone(), now);
             comparison.add(&piece);
             (comparison.found(), pieces(key, value))
         });

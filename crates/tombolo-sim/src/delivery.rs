@@ -139,6 +139,7 @@ impl World {
             | Frame::Busy
             | Frame::Releases(_)
             | Frame::Memory { .. }
+            | Frame::Functions(_)
             | Frame::Strict(_)
             | Frame::Relayed { .. }
             | Frame::Taken { .. }
@@ -289,6 +290,9 @@ impl World {
         }
         if self.config.database {
             self.keep_up_database(process, steps);
+        }
+        if self.config.leases {
+            self.free_ended_leases(process, steps);
         }
         self.dirty.insert(process);
     }

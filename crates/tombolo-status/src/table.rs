@@ -45,6 +45,9 @@ pub struct TableStatus {
     pub writes: u64,
     /// Both declarations, if a linked node declares the table differently.
     pub conflict: Option<String>,
+    /// The alarm for a conflict function that has been missing for some seconds: a text that names
+    /// the function and the remedy. No value is lost meanwhile, but conflicts stay undecided.
+    pub missing_function: Option<String>,
     /// Records that are hidden because their owner is down.
     pub hidden: u64,
     /// Keys that hold several concurrent values.

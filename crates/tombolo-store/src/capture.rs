@@ -7,14 +7,20 @@
 //!
 //! The walk needs no lock of the table: a key that it reads has not changed, and cannot change
 //! while the walk holds the capture's lock. That lock comes before those of large collections.
+//!
+//! A capture also keeps the policy and the visible owners of its moment. If a lease ends while a
+//! backup is being read, the backup still has all records of that lease, and not only some.
+
+pub(crate) mod export;
 
 use crate::collections::{Collection, Parts, Stored};
 use crate::record::Record;
 use crate::records::Records;
+use crate::view::Lens;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use tombolo_core::{EntryRef, Millis};
+use tombolo_core::{EntryRef, LeaseId, Millis};
 use tombolo_data::encoding::{PartKey, RESERVED};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{Value, stored};
@@ -103,6 +109,8 @@ impl Captured {
 /// [`ConcurrentStore::capture`]: crate::ConcurrentStore::capture
 pub struct Capture {
     records: Arc<Records>,
+    /// The policy and the visible owners at the moment of the capture.
+    lens: Lens,
     grain: Grain,
     progress: Arc<Mutex<Progress>>,
 }
@@ -112,13 +120,17 @@ struct Progress {
     grain: Grain,
     /// The position up to which the walk has passed the keys.
     passed: u128,
-    /// The keys ahead of the walk that have changed: the position and a second hash of each.
+    /// True if the reader keeps all records that it gets. Every record that a writer replaces then
+    /// counts against `room` until the capture ends, also one that the walk has passed.
+    reader_keeps_records: bool,
+    /// The keys that have changed: the position and a second hash of each. Those that the walk has
+    /// passed are here only with `reader_keeps_records`.
     changed: BTreeSet<(u64, u64)>,
     /// Content that waits for the reader, each with its share of `queued`.
     ready: VecDeque<(Captured, usize)>,
     /// Bytes of the content that the writer has handed over.
     queued: usize,
-    /// Bytes of replaced pages, which the collections that the reader has not finished may keep.
+    /// Bytes of replaced pages and records that the reader may still have.
     pinned: usize,
     /// Limit of the bytes that the capture holds.
     room: usize,
@@ -137,10 +149,15 @@ impl Iterator for Capture {
             // Content that was handed over goes first, because only that takes memory.
             if let Some((captured, size)) = progress.ready.pop_front() {
                 progress.queued -= size;
+                if progress.reader_keeps_records {
+                    progress.pinned += size;
+                }
                 return Some(Ok(captured));
             }
             debug_assert_eq!(progress.queued, 0, "the queue gives back what it was counted with");
-            progress.pinned = 0;
+            if !progress.reader_keeps_records {
+                progress.pinned = 0;
+            }
             let from = u64::try_from(progress.passed).ok()?;
             progress.walk(&self.records, from);
         }
@@ -158,7 +175,7 @@ impl Capture {
         offset: ClockOffset,
         mut see: impl FnMut(&[u8], Value<'_>),
     ) {
-        let look = self.records.lens.look(|| now);
+        let look = self.lens.look(|| now);
         let mut show = |key: &[u8], string: Option<EntryRef<'_>>, found| {
             stored::value(string, found, now, offset, |value| {
                 if !value.is_missing() {
@@ -166,7 +183,7 @@ impl Capture {
                 }
             });
         };
-        let Some(key) = captured.key() else { return };
+        let Some(key) = captured.key().filter(|key| !is_of_lease(key)) else { return };
         let mut collection = None;
         match &captured.collection {
             Some(stored) if self.grain == Grain::Keys => {
@@ -207,6 +224,9 @@ impl Progress {
         }
         assert!(end > self.passed, "every step of the walk advances");
         self.passed = end;
+        if self.reader_keeps_records {
+            return;
+        }
         while self.changed.first().is_some_and(|(position, _)| u128::from(*position) < end) {
             self.changed.pop_first();
         }
@@ -229,19 +249,32 @@ impl Progress {
             records.collections.map.position(key),
             "both maps have one order"
         );
-        if u128::from(position) < self.passed || !self.changed.insert((position, xxh3_64(key))) {
+        let is_passed = u128::from(position) < self.passed;
+        if is_passed && !self.reader_keeps_records || !self.changed.insert((position, xxh3_64(key)))
+        {
             return;
         }
         let captured = Captured {
             record: records.map.pin().get(key).as_deref().cloned(),
             collection: records.collections.stored(key),
         };
-        if captured.key().is_some() {
-            let size = captured.size();
+        if captured.key().is_none() {
+            return;
+        }
+        let size = captured.size();
+        if is_passed {
+            self.pinned += size;
+        } else {
             self.queued += size;
             self.ready.push_back((captured, size));
         }
     }
+}
+
+/// Returns true for the grant or the term of a lease. These are no data, although the lens shows
+/// them for a moment after a table was altered to hide nothing.
+fn is_of_lease(key: &[u8]) -> bool {
+    key.starts_with(&LeaseId::RECORDS)
 }
 
 /// Finds some records and collections from the position `from` on, each by itself. Also returns
@@ -285,6 +318,7 @@ impl Captures {
         let progress = Arc::new(Mutex::new(Progress {
             grain,
             passed: 0,
+            reader_keeps_records: false,
             changed: BTreeSet::new(),
             ready: VecDeque::new(),
             queued: 0,
@@ -294,7 +328,7 @@ impl Captures {
         }));
         self.0.retain(|earlier| earlier.strong_count() > 0);
         self.0.push(Arc::downgrade(&progress));
-        Capture { records: Arc::clone(records), grain, progress }
+        Capture { records: Arc::clone(records), lens: records.lens.frozen(), grain, progress }
     }
 
     /// Hands to each capture what a change under `key` would destroy. Call this before the change,

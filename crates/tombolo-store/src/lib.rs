@@ -37,6 +37,7 @@ mod visits;
 mod walk;
 
 pub use block::clear_cache;
+pub use capture::export::{ExportLosses, ExportReader, ExportedValue};
 pub use capture::{Capture, Captured, Grain, Overrun};
 pub use collections::{Collection, Collections, Parts};
 pub use heap::{

@@ -68,8 +68,8 @@ pub use frame::{
     FrameError, LENGTH_BYTES, MAX_FRAME, MAX_HELLO_FRAME, MAX_MEMBERS_FRAME, MAX_RECORD, split,
 };
 pub use message::{
-    Follows, Frame, decode_frame, encode_busy, encode_memory, encode_message, encode_ping,
-    encode_pong, encode_taken, is_batch,
+    Follows, Frame, decode_frame, encode_busy, encode_functions, encode_memory, encode_message,
+    encode_ping, encode_pong, encode_taken, is_batch,
 };
 pub use op::{decode_op, encode_op, op_key};
 pub use packet::{

@@ -39,6 +39,7 @@ const DROPPED: u8 = 22;
 const BUSY: u8 = 23;
 const RELEASED: u8 = 25;
 const MEMORY: u8 = 30;
+const FUNCTIONS: u8 = 39;
 
 const JOIN_STATES: Tags<JoinState> =
     &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
@@ -91,6 +92,8 @@ pub enum Frame<'a> {
         /// The limit in bytes, if there is one.
         limit: Option<u64>,
     },
+    /// All tables whose conflict function the peer has. The list replaces the peer's earlier one.
+    Functions(Vec<TableId>),
     /// Flow control of syncs: the amount of sync data that the peer has processed. The frame also
     /// shows that the peer reads the data connection.
     Taken {
@@ -154,6 +157,7 @@ fn decode_slow(frame: &[u8]) -> Read<Frame<'_>> {
             used: reader.rename("memory").u64("used")?,
             limit: Some(reader.u64("limit")?).filter(|limit| *limit != u64::MAX),
         },
+        FUNCTIONS => Frame::Functions(reader.rename("functions").list("tables", 8, read_table)?),
         RELAYED => {
             reader.rename("relayed");
             let origin = Incarnation(reader.u64("origin")?);
@@ -299,6 +303,11 @@ pub fn encode_memory(out: &mut Vec<u8>, used: u64, limit: Option<u64>) {
         write::u64(out, used);
         write::u64(out, limit.unwrap_or(u64::MAX));
     });
+}
+
+/// Appends a frame with all tables whose conflict function the sender has.
+pub fn encode_functions(out: &mut Vec<u8>, tables: &[TableId]) {
+    framed(out, FUNCTIONS, |out| write::list(out, tables, |out, table| write::u64(out, table.0)));
 }
 
 /// Appends a frame with the number of bytes of sync data that were processed.

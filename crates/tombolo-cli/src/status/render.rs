@@ -67,6 +67,7 @@ pub(super) fn all_tables(view: &Status, colours: bool) -> Page {
 pub(super) fn has_fault(view: &Status) -> bool {
     view.strict.as_ref().is_some_and(StrictStatus::has_fault)
         || view.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
+        || view.tables.iter().any(|table| table.missing_function.is_some())
         || too_few(view).is_some()
 }
 
@@ -265,6 +266,9 @@ fn attention(table: &TableStatus) -> Vec<String> {
         1 => "1 key waits".to_owned(),
         _ => format!("{} keys wait", grouped(count)),
     };
+    if let Some(alarm) = &table.missing_function {
+        lines.push(format!("table {}: {alarm}", table.name));
+    }
     if table.ledger.undecided > 0 {
         let waiting = keys(table.ledger.undecided as u64);
         let line = format!(

@@ -36,7 +36,7 @@ fn an_export_says_what_it_lacks_and_a_refused_one_keeps_the_earlier_file() {
     assert!(set.unwrap().status.success());
 
     let (code, said) = export(&node, &path, &["--user", "mover"]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(3), "{said}");
     assert!(said.contains("keys: 2,") && said.contains("left out: table carts"), "{said}");
     let file = std::fs::read(&path).unwrap();
     assert!(file.starts_with(b"REDIS0011"));
@@ -75,6 +75,35 @@ fn data_from_which_some_server_would_not_start_is_exported_only_for_a_named_one(
     }
     let (code, said) = export(&node, &path, &["--for", "redis-7"]);
     assert!(code == Some(2) && said.contains("a version has two numbers"), "{said}");
+}
+
+#[test]
+fn an_export_that_leaves_data_out_ends_with_status_3() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("dump.rdb");
+    let node = Node::start("one", &[]);
+    node.wait_until_ready();
+    let run = |line: &str| assert_eq!(node.call(&Vec::from_iter(line.split(' '))).error(), None);
+    let set = |table: &str| {
+        let arguments = ["set", "k", "v", "--table", table, "--http", &node.http()];
+        assert!(tombolo().args(arguments).output().unwrap().status.success());
+    };
+    let check = |options: &[&str], status: i32, part: &str| {
+        let (code, said) = export(&node, &path, &[&["--user", "mover"], options].concat());
+        assert!(code == Some(status) && said.contains(part), "{code:?}: {said}");
+        std::fs::remove_file(&path).expect("the file is written");
+    };
+    run("ACL SETUSER mover on >secret ~* +@all");
+    run("TOMBOLO CREATE rooms KIND bag OWNER_DOWN hide INDEX 4");
+    set("rooms");
+    run("HSET cart a 1");
+    run("HEXPIRE cart 3600 FIELDS 1 a");
+    check(&["--for", "valkey"], 0, "warning: table rooms: 1 records end with their node");
+    check(&["--for", "redis-6.2"], 3, "left out: the expiries of fields");
+    run("TOMBOLO CREATE teams KIND bag");
+    set("teams");
+    check(&["--for", "valkey"], 3, "--allow-incomplete");
+    check(&["--for", "valkey", "--allow-incomplete"], 0, "left out: table teams: it has no number");
 }
 
 #[test]

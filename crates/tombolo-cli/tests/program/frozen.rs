@@ -168,9 +168,13 @@ fn compare(node: &Node, folder: &Path) {
     for (now, then) in now.lines().zip(replies.lines()) {
         assert_eq!(now, then, "{folder:?}");
     }
+    assert_eq!(declarations(node), tables(folder));
+}
+
+/// Returns what [`declarations`] must show for the sample in a folder.
+fn tables(folder: &Path) -> String {
     // A table that had fragments in 0.2.0 or 0.3.0 is restored as one ordinary table.
-    let tables = fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "");
-    assert_eq!(declarations(node), tables);
+    fs::read_to_string(folder.join("tables.txt")).unwrap().replace(" fragments=4", "")
 }
 
 fn unpack(folder: &Path) -> TempDir {
@@ -199,8 +203,8 @@ fn the_files_of_sites_and_of_a_removal_keep_their_form() {
 #[test]
 fn all_frozen_backups_are_restored() {
     let folders = backup_folders();
-    let backup = |node: &Node, verb, file: &Path| {
-        succeed(tombolo().arg(verb).arg(file).args(["--http", &node.http()]));
+    let run = |node: &Node, words: &[&str], file: &Path| {
+        succeed(tombolo().args(words).arg(file).args(["--http", &node.http()]));
     };
     assert!(OLD_RELEASES.iter().all(|name| folders.contains(&root().join(name))));
     for folder in &folders {
@@ -208,14 +212,53 @@ fn all_frozen_backups_are_restored() {
         if is_new(folder) {
             let dir = tempfile::tempdir().unwrap();
             let node = sample(dir.path());
-            backup(&node, "backup", &file);
+            run(&node, &["backup"], &file);
             record(&node, folder);
         }
         let dir = tempfile::tempdir().unwrap();
         let node = start(dir.path());
         node.wait_until_ready();
-        backup(&node, "restore", &file);
+        run(&node, &["restore"], &file);
+        // The record of the table `version` belonged to a process that has ended.
+        let with_owned_record = "owner_down=hide, with its record";
+        assert_eq!(
+            declarations(&node),
+            tables(folder).replace(with_owned_record, "owner_down=hide")
+        );
+        run(&node, &["restore", "--adopt"], &file);
         compare(&node, folder);
+    }
+}
+
+#[test]
+fn a_backup_and_a_restore_say_what_they_lack() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("tables.backup");
+    let run = |node: &Node, verb: &str| {
+        let output =
+            tombolo().arg(verb).arg(&file).args(["--http", &node.http()]).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    };
+    let [source, target] = ["source", "target"].map(|name| Node::start(name, &[]));
+    source.wait_until_ready();
+    target.wait_until_ready();
+    ask(&source, OWN_WRITES.split("; ").filter(|command| command.starts_with("FUNCTION")));
+    ask(&source, ["TOMBOLO CREATE online OWNER_DOWN hide", "SELECT online", "MSET ada 1 bob 1"]);
+    assert_eq!(run(&source, "backup").0, Some(0));
+    let (code, said) = run(&target, "restore");
+    assert!(code == Some(0) && said.contains("2 records left out, because"), "{said}");
+
+    ask(&source, ["TOMBOLO CREATE carts POLICY lua(seven)", "SELECT tombolo:policies", "FLUSHDB"]);
+    let has_alarm =
+        || source.status().unwrap().tables.iter().any(|it| it.missing_function.is_some());
+    wait_until("the alarm", has_alarm);
+    let status = tombolo().args(["status", "--http", &source.http()]).output().unwrap();
+    let status = (status.status.code(), String::from_utf8(status.stdout).unwrap());
+    for (code, said) in [status, run(&source, "backup"), run(&target, "restore")] {
+        assert!(
+            code == Some(1) && said.contains("TOMBOLO ALTER carts POLICY lua(seven)"),
+            "{said}"
+        );
     }
 }
 

@@ -115,7 +115,8 @@ fn long_commands_show_rate_and_time_left_on_a_terminal_and_nothing_in_a_pipe() {
     let relay = hesitating(node.http());
     assert_shown(&["restore", &saved, "--http", &relay], &["checking", "restoring"]);
     both(&["verify", "--http", &http], &["comparing"]);
-    let export = both(&["export", &dump, "--resp", &resp], &["receiving", "checking"]);
+    let export = ["export", &dump, "--allow-incomplete", "--resp", &resp];
+    let export = both(&export, &["receiving", "checking"]);
     assert!(export.contains(" % of 703 keys"), "{export:?}");
     let import = both(&["import", &dump, "--flush", "--resp", &resp], &["checking", "writing"]);
     assert!(import.contains("deleting [................] 0 % of 703 keys"), "{import:?}");

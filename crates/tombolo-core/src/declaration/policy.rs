@@ -150,6 +150,12 @@ impl Policy {
         }
     }
 
+    /// The digest of the library's text, if the policy is `lua(NAME@DIGEST)`.
+    pub fn lua_digest(&self) -> Option<&str> {
+        let Policy::Lua(function) = self else { return None };
+        function.split_once('@').map(|(_, digest)| digest)
+    }
+
     /// In a bag: the field that tells objects of one key apart, instead of their whole content.
     pub fn per(&self) -> Option<&str> {
         match self {

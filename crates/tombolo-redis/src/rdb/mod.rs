@@ -28,4 +28,4 @@ pub use input::ReadError;
 pub use item::{Item, StreamItem, Type};
 pub use reader::{Entry, Key, Reader, Unsupported};
 pub use tombolo_data::{Message, Producers, Remembering, StreamId};
-pub use writer::{LEFT_OUT, Writer};
+pub use writer::{LEFT_OUT, WARNING, Writer};

@@ -1,6 +1,7 @@
 //! Writing files.
 
 use std::io::{self, Write};
+use std::time::SystemTime;
 
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
@@ -8,12 +9,15 @@ use tombolo_data::time::millis_at;
 use super::dialect::Dialect;
 use super::encode::Outline;
 use super::format::{CHECKSUM, Sum, opcode, version};
-use super::item::each_item;
+use super::item::{Item, See, each_item};
 use super::output::{write_length, write_string};
 use crate::lua::Library;
 
 /// Name of the notes in a file that each say what the file lacks.
 pub const LEFT_OUT: &str = "tombolo-left-out";
+
+/// Name of the notes in a file about data that is there, but will outlast its lease or node.
+pub const WARNING: &str = "tombolo-warning";
 
 /// Bytes that are gathered before they are written.
 const CHUNK: usize = 64 << 10;
@@ -75,8 +79,43 @@ impl<W: Write> Writer<W> {
 
     /// Adds a key with its value and expiry. The databases may come in any order.
     pub fn key(&mut self, database: u8, name: &[u8], value: &Value<'_>) -> io::Result<()> {
+        self.key_with_expiry(database, name, value, value.clone().expires())
+    }
+
+    /// Adds a key as [`Writer::key`] does, but with another expiry than that of its value.
+    pub fn key_with_expiry(
+        &mut self,
+        database: u8,
+        name: &[u8],
+        value: &Value<'_>,
+        expires: Option<SystemTime>,
+    ) -> io::Result<()> {
+        self.write_key(database, name, expires, |see| each_item(value, see))
+    }
+
+    /// Adds a set. Its `members` must differ from each other.
+    pub fn set(
+        &mut self,
+        database: u8,
+        name: &[u8],
+        members: &[&[u8]],
+        expires: Option<SystemTime>,
+    ) -> io::Result<()> {
+        self.write_key(database, name, expires, |see| {
+            members.iter().try_for_each(|member| see(Item::Member(member)))
+        })
+    }
+
+    /// Adds a key, unless it has no items. `items` is called twice, and must pass the same items.
+    fn write_key(
+        &mut self,
+        database: u8,
+        name: &[u8],
+        expires: Option<SystemTime>,
+        items: impl Fn(See<'_, io::Error>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut outline = Outline::new(self.dialect);
-        each_item(value, &mut |item| {
+        items(&mut |item| {
             outline.add(item);
             io::Result::Ok(())
         })?;
@@ -88,14 +127,14 @@ impl<W: Write> Writer<W> {
             out.push(opcode::DATABASE);
             write_length(out, database.into());
         }
-        if let Some(expires) = value.clone().expires() {
+        if let Some(expires) = expires {
             out.push(opcode::EXPIRY);
             out.extend(i64::try_from(millis_at(expires).0).unwrap_or(i64::MAX).to_le_bytes());
         }
         out.push(form);
         write_string(out, name);
         let mut encoder = outline.begin(out);
-        each_item(value, &mut |item| {
+        items(&mut |item| {
             encoder.add(item, &mut self.buffer);
             self.settle()
         })?;

@@ -62,6 +62,9 @@ export function remarks(live: Live): Remark[] {
   for (const table of all.filter((table) => table.conflict).slice(0, 3)) {
     say(`Table ${table.name}: ${table.conflict}.`);
   }
+  for (const table of all.filter((table) => table.missing_function).slice(0, 3)) {
+    say(`Table ${table.name}: ${table.missing_function}.`);
+  }
   for (const clock of status.clocks.filter((clock) => clock.wrong)) {
     const side = clock.ahead_ms > 0 ? "ahead of" : "behind";
     say(`The clock of ${clock.node} is ${span(Math.abs(clock.ahead_ms))} ${side} the others.`);

@@ -92,6 +92,7 @@ export interface Table {
   catching_up: boolean;
   missing: string[];
   conflict: string | null;
+  missing_function: string | null;
   ledger: { noted: number; kept: number; dropped: number; undecided: number };
   progress: {
     expected: number;

@@ -74,7 +74,7 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
 /// Makes the keys of a backup equal to it. A dry run only reports what that would change.
 pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: Request) -> Answer {
     let state = &caller.state.clone();
-    let RestoreQuery { table, dry_run, exact } = query_of(request.uri())?;
+    let RestoreQuery { table, dry_run, exact, adopt } = query_of(request.uri())?;
     let _place = state.restores.take()?;
     // A restore may create numbered databases, and give numbers.
     if table.as_ref().is_none_or(|it| it == NUMBERS || usual_number(it).is_some_and(|it| it > 0)) {
@@ -91,7 +91,8 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     }
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
-    let mut restore = state.node.restore(RestoreOptions { only: table, spared, dry_run, exact });
+    let options = RestoreOptions { only: table, spared, dry_run, exact, adopt_owned: adopt };
+    let mut restore = state.node.restore(options);
     let advance = progress_of(&request);
     let mut share = caller.budget.share(0);
     let mut body = request.into_body();

@@ -305,6 +305,8 @@ fn conflicts(text: &mut Text, tables: &[TableStatus]) {
     family("tombolo_table_siblings", "Keys with siblings.", |t| t.siblings as u64);
     let help = "Conflicts that wait for an operator's decision.";
     family("tombolo_table_undecided", help, |t| t.ledger.undecided as u64);
+    let help = "1 if the conflict function of the table is missing, else 0.";
+    family("tombolo_table_function_missing", help, |t| u64::from(t.missing_function.is_some()));
     let help = "Conflicts recorded in the ledger since the start.";
     family("tombolo_table_conflicts_total", help, |t| t.ledger.noted);
     let help = "Conflicts dropped from the ledger to make room.";

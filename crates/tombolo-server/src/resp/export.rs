@@ -1,20 +1,31 @@
 //! Exports: the numbered databases at one moment, as a data file of Redis (RDB).
+//!
+//! `SYNC` calls [`begin`], which captures all numbered tables. A thread then writes the file as
+//! fast as the client reads it. The keys of a bag become sets, and leases become expiries: see
+//! [`TableExport`].
+//!
+//! The reply to `SYNC` has no place for remarks, so the file itself has them, as notes that Redis
+//! ignores. A note of the name [`LEFT_OUT`] names data that the file lacks, such as a table without
+//! a number. `tombolo export` then does not end with status 0. A note of the name [`WARNING`] names
+//! data that is in the file, but stays in Redis longer than it would here. The node also logs these
+//! notes, because `redis-cli --rdb` does not read them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, mpsc};
-use tombolo::Kind;
 use tombolo::backup::BackupError;
-use tombolo::raw::{RawTable, TableCapture, cluster_time};
+use tombolo::raw::{
+    ExportLosses, ExportedValue, RawTable, TableCapture, TableExport, cluster_time,
+};
 use tombolo_data::Value;
 use tombolo_data::time::millis_at;
 use tombolo_platform::task;
 use tombolo_redis::REDIS_VERSION;
 use tombolo_redis::acl::OWN_TABLES;
 use tombolo_redis::protocol::Failure;
-use tombolo_redis::rdb::{self, Dialect, LEFT_OUT};
+use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 
 use super::libraries::{LIBRARIES, Loaded};
 use super::shared::{Shared, random_id};
@@ -43,7 +54,7 @@ pub(crate) struct Request {
 /// The captured tables of an export.
 struct Export {
     /// The databases that have keys left. They take turns, so that none piles up replaced values.
-    databases: VecDeque<(u8, TableCapture)>,
+    databases: VecDeque<(u8, TableExport)>,
     libraries: Option<TableCapture>,
     left_out: Vec<String>,
 }
@@ -68,7 +79,8 @@ pub(crate) async fn begin(
     tables.extend(shared.node.raw_table(LIBRARIES));
     let captures = shared.node.capture(&tables).await;
     let mut captures = captures.map_err(|error| Failure::Other(refusal(error)))?.into_iter();
-    let databases = numbers.into_iter().zip(&mut captures).collect();
+    let databases = numbers.into_iter().zip(captures.by_ref().map(TableCapture::into_export));
+    let databases = databases.collect();
     let export = Export { databases, libraries: captures.next(), left_out };
     let (sender, pieces) = mpsc::channel(2);
     // The thread ends with the connection, because its next write fails then.
@@ -90,9 +102,6 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
         let name = table.name();
         let mut numbers = (0..).zip(&names).filter(|(_, it)| *it == name).map(|(number, _)| number);
         match numbers.next() {
-            _ if table.kind() == Kind::Bag && !table.is_empty() => {
-                left_out.push(format!("table {name}: Redis has no bags"));
-            }
             Some(number) if !table.is_typed() => {
                 let twice = |it| format!("database {it}: its table {name} is database {number}");
                 left_out.extend(numbers.map(twice));
@@ -131,13 +140,15 @@ impl Export {
         file.aux("redis-ver", REDIS_VERSION)?;
         file.aux("ctime", &(millis_at(cluster_time()).0 / 1_000).to_string())?;
         let libraries = self.loadable_libraries()?;
-        self.left_out.iter().try_for_each(|note| file.aux(LEFT_OUT, note))?;
+        self.left_out.iter().try_for_each(|note| write_note(&mut file, LEFT_OUT, note))?;
         for Loaded { library, source, .. } in libraries {
             file.library(library.name.as_bytes(), &source)?;
         }
-        while let Some((number, mut capture)) = self.databases.pop_front() {
-            if write_keys(&mut capture, KEYS, |name, value| file.key(number, name, value))? {
-                self.databases.push_back((number, capture));
+        while let Some((number, mut table)) = self.databases.pop_front() {
+            if write_keys(&mut file, number, &mut table)? {
+                self.databases.push_back((number, table));
+            } else {
+                write_losses(&mut file, &table)?;
             }
         }
         file.finish()?;
@@ -150,12 +161,12 @@ impl Export {
     fn loadable_libraries(&mut self) -> io::Result<Vec<Loaded>> {
         let mut all = Vec::new();
         if let Some(mut capture) = self.libraries.take() {
-            write_keys(&mut capture, usize::MAX, |name, value| {
+            let mut parse = |name: &[u8], value: Value<'_>| {
                 if let Value::String(record) = value {
                     all.push(Loaded::parse(name, record.bytes()));
                 }
-                Ok(())
-            })?;
+            };
+            while capture.step(&mut parse).map_err(given_up)? {}
         }
         all.sort_by(|one, other| other.library.name.cmp(&one.library.name));
         let mut taken = BTreeSet::new();
@@ -172,18 +183,22 @@ impl Export {
     }
 }
 
-/// Passes about `count` keys of a capture to `write`. Returns false at the end of the capture.
+/// Writes about [`KEYS`] keys of a table to the database `number`. Returns false at its end.
 fn write_keys(
-    capture: &mut TableCapture,
-    count: usize,
-    mut write: impl FnMut(&[u8], &Value<'_>) -> io::Result<()>,
+    file: &mut rdb::Writer<impl Write>,
+    number: u8,
+    table: &mut TableExport,
 ) -> io::Result<bool> {
-    for _ in 0..count {
+    for _ in 0..KEYS {
         let mut written = Ok(());
-        let has_more = capture.step(|name, value| {
-            if written.is_ok() {
-                written = write(name, &value);
+        let has_more = table.step(|name, value, expires| {
+            if written.is_err() {
+                return;
             }
+            written = match value {
+                ExportedValue::Value(value) => file.key_with_expiry(number, name, &value, expires),
+                ExportedValue::Set(members) => file.set(number, name, members, expires),
+            };
         });
         written?;
         if !has_more.map_err(given_up)? {
@@ -191,6 +206,41 @@ fn write_keys(
         }
     }
     Ok(true)
+}
+
+/// Writes a note for each thing that the exported keys of a table do not express.
+fn write_losses(file: &mut rdb::Writer<impl Write>, table: &TableExport) -> io::Result<()> {
+    let ExportLosses { undecided, owned_by_nodes, member_expiries } = table.losses();
+    let name = table.name();
+    if undecided > 0 {
+        let note = format!(
+            "table {name}: all but the newest value of {undecided} undecided keys; \
+             `tombolo conflicts` shows how to resolve them"
+        );
+        write_note(file, LEFT_OUT, &note)?;
+    }
+    if owned_by_nodes > 0 {
+        let note = format!(
+            "table {name}: {owned_by_nodes} records end with their node here, but stay in Redis \
+             until they are deleted"
+        );
+        write_note(file, WARNING, &note)?;
+    }
+    if member_expiries > 0 {
+        let note = format!(
+            "table {name}: {member_expiries} members of sets have an expiry or a lease here, but \
+             stay in Redis until they are removed, because other members of their sets have none"
+        );
+        write_note(file, WARNING, &note)?;
+    }
+    Ok(())
+}
+
+/// Writes a note of the `kind` [`LEFT_OUT`] or [`WARNING`] to the file, and to the log.
+fn write_note(file: &mut rdb::Writer<impl Write>, kind: &str, note: &str) -> io::Result<()> {
+    let what = if kind == LEFT_OUT { "leaves data out" } else { "has a warning" };
+    tracing::warn!("an export {what}: {note}");
+    file.aux(kind, note)
 }
 
 /// Passes bytes to the connection, and waits while that is behind.

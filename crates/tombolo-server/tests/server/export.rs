@@ -5,9 +5,13 @@ use std::io::Read;
 use std::time::Duration;
 
 use serde_json::json;
-use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader};
+use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader, WARNING};
 use tombolo_server::resp::Settings;
 
+use crate::backups::{backup, restore};
+use crate::conflicts::declared;
+use crate::deciding::{UNION, load};
+use crate::support::fleet::Fleet;
 use crate::support::redis::{Redis, is_wanted};
 use crate::support::{Client, Server, cut, heal, pair, server, strict_trio, until, whole};
 
@@ -28,6 +32,7 @@ struct Content {
     keys: BTreeMap<(u64, String), (Option<u64>, Vec<String>)>,
     libraries: Vec<Vec<u8>>,
     left_out: Vec<String>,
+    warnings: Vec<String>,
 }
 
 fn read(client: &mut Client, mark: &str) -> Result<Content, ReadError> {
@@ -54,6 +59,9 @@ fn read(client: &mut Client, mark: &str) -> Result<Content, ReadError> {
             Entry::Library(source) => content.libraries.push(source),
             Entry::Aux { name, value } if name == LEFT_OUT.as_bytes() => {
                 content.left_out.push(text(&value));
+            }
+            Entry::Aux { name, value } if name == WARNING.as_bytes() => {
+                content.warnings.push(text(&value));
             }
             _ => {}
         }
@@ -319,4 +327,236 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
         assert_eq!(file.left_out.len(), usize::from(!has_expiry) + usize::from(!has_library));
     }
     server.connect().refused("replconf rdb-for redis-4.0", &["Redis 5 or later"]);
+}
+
+impl Content {
+    /// Returns the keys of a database, each with its sorted items, as in `red=ada,bob`.
+    fn database(&self, number: u64) -> Vec<String> {
+        let keys = self.keys.iter().filter(|((database, _), _)| *database == number);
+        let described = keys.map(|((_, key), (_, items))| {
+            let mut items = items.clone();
+            items.sort();
+            format!("{key}={}", items.join(","))
+        });
+        described.collect()
+    }
+
+    fn expiry(&self, database: u64, key: &str) -> Option<u64> {
+        self.keys[&(database, key.to_owned())].0
+    }
+}
+
+/// Grants a lease. Returns its id, and the range in which its term ends.
+fn grant(client: &mut Client, millis: u64) -> (String, std::ops::RangeInclusive<u64>) {
+    let now = || tombolo_data::time::millis_at(tombolo::raw::cluster_time()).0;
+    let before = now();
+    let id = client.call(&format!("tombolo lease grant {millis}")).as_str().unwrap().to_owned();
+    // The table's clock can be a little ahead of the wall clock.
+    (id, before + millis..=now() + millis + 1_000)
+}
+
+#[test]
+fn an_export_has_each_key_of_a_bag_as_one_set() {
+    let (server, mut client) = server();
+    let adds = "for at = 1, 20000 do redis.call('sadd', 'large', at) end";
+    run(
+        &mut client,
+        &format!("tombolo create teams kind bag index 4; select 4; eval \"{adds}\" 0"),
+    );
+    // The last key begins like the records of a collection, and the store keeps it in a page.
+    for key in [&b"a"[..], b"a\0", b"a\0\0b", b"", b"\xffT\xff\x02\x01k"] {
+        client.command(&[b"sadd", key, b"", b"x\0", b"y"]);
+        client.expect(":3\r\n");
+    }
+    run(&mut client, "tombolo create items kind bag policy last_version(/v,per=/id) index 5");
+    run(&mut client, "select 5");
+    for object in [r#"{"id":1,"v":1}"#, r#"{"id":1,"v":2}"#, r#"{"id":2,"v":1}"#] {
+        client.command(&[b"sadd", b"k", object.as_bytes()]);
+        client.reply();
+    }
+    run(&mut client, "tombolo create rooms kind bag owner_down hide index 6; select 6");
+    let [first, second, ended] = [0; 3].map(|_| grant(&mut client, 600_000).0);
+    run(
+        &mut client,
+        &format!(
+            "tombolo with {first} sadd lobby ada bob; tombolo with {second} sadd lobby ada;
+             tombolo with {ended} sadd lobby eve; tombolo with {ended} sadd attic eve;
+             tombolo lease revoke {ended}; tombolo with {first} sadd brief ada; pexpire brief 1"
+        ),
+    );
+    until("the member has expired", || client.call("exists brief") == 0);
+
+    let mut content = export(&mut server.connect());
+    let (_, large) = content.keys.remove(&(4, "large".into())).unwrap();
+    let mut numbers: Vec<u32> = large.iter().map(|member| member.parse().unwrap()).collect();
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq(1..=20_000));
+    let keys = ["", "a", "a\0", "a\0\0b", "\u{fffd}T\u{fffd}\x02\x01k"];
+    assert_eq!(content.database(4), keys.map(|key| format!("{key}=,x\0,y")));
+    assert_eq!(content.database(5), [r#"k={"id":1,"v":2},{"id":2,"v":1}"#]);
+    assert_eq!(content.database(6), ["lobby=ada,bob"]);
+    assert_eq!((content.left_out.len(), content.warnings.len()), (0, 0));
+}
+
+#[test]
+fn an_export_of_a_bag_is_of_one_moment() {
+    let (server, mut writer) = server();
+    fill(&mut writer, 'a');
+    run(&mut writer, "tombolo create rooms kind bag owner_down hide index 4; select 4");
+    let [(stays, _), (ends, _)] = [0; 2].map(|_| grant(&mut writer, 600_000));
+    for room in 0..200 {
+        run(&mut writer, &format!("tombolo with {stays} sadd room{room} ada bob"));
+        run(&mut writer, &format!("tombolo with {ends} sadd room{room} eve"));
+    }
+    // The reader stalls in database 0, before the export reaches the bag.
+    let mut reader = server.connect();
+    let mark = begin(&mut reader);
+    run(&mut writer, &format!("tombolo lease revoke {ends}"));
+    for room in 0..100 {
+        run(&mut writer, &format!("srem room{room} bob; sadd room{room} zoe; sadd new{room} zoe"));
+    }
+    let rooms = read(&mut reader, &mark).unwrap().database(4);
+    assert_eq!(rooms.len(), 200);
+    assert!(rooms.iter().all(|room| room.ends_with("=ada,bob,eve")), "{rooms:?}");
+}
+
+#[test]
+fn leased_records_expire_in_an_export() {
+    let (server, mut client) = server();
+    run(&mut client, "tombolo create online owner_down hide index 4; select 4");
+    let (lease, term) = grant(&mut client, 600_000);
+    run(
+        &mut client,
+        &format!(
+            "tombolo with {lease} mset plain 1 earlier 1 later 1; pexpire earlier 300000;
+             pexpire later 900000"
+        ),
+    );
+    let earlier = client.call("pexpiretime earlier").as_u64();
+    run(&mut client, "tombolo create rooms kind bag owner_down hide index 5; select 5");
+    let [(short, short_term), (long, long_term)] =
+        [600_000, 900_000].map(|it| grant(&mut client, it));
+    run(
+        &mut client,
+        &format!(
+            "tombolo with {long} sadd both ada; tombolo with {short} sadd both ada bob;
+             tombolo with {short} sadd one ada"
+        ),
+    );
+
+    let content = export(&mut server.connect());
+    assert_eq!(content.database(4), ["earlier=1", "later=1", "plain=1"]);
+    assert_eq!(content.expiry(4, "earlier"), earlier);
+    for (database, key, term) in
+        [(4, "plain", &term), (4, "later", &term), (5, "one", &short_term), (5, "both", &long_term)]
+    {
+        assert!(term.contains(&content.expiry(database, key).unwrap()), "{key}");
+    }
+    assert_eq!((content.left_out.len(), content.warnings.len()), (0, 0));
+}
+
+/// Writes `older` and then `newer` to the key `k` on the two sides of a partition, and heals it.
+fn write_both(servers: &[Server; 2], clients: &mut [Client; 2], [older, newer]: [&str; 2]) {
+    cut(servers);
+    for (client, value) in clients.iter_mut().zip([older, newer]) {
+        client.command(&[b"set", b"k", value.as_bytes()]);
+        client.expect("+OK\r\n");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    heal(servers);
+    whole(servers);
+}
+
+#[test]
+fn an_export_names_lost_owners_expiries_and_siblings() {
+    let (servers, mut clients) = declared("policy merge_only index 3");
+    write_both(&servers, &mut clients, ["older", "newer"]);
+    let [client, _] = &mut clients;
+    until("both values are here", || client.call("tombolo siblings k")[1].is_object());
+    run(client, "tombolo create online owner_down hide index 4; select 4; mset a 1 b 2");
+    run(client, "set expires 3 px 600000");
+    run(client, "tombolo create teams kind bag index 5; select 5");
+    run(client, "sadd red ada bob eve; pexpire red 600000; sadd red zoe");
+
+    let content = export(&mut servers[0].connect());
+    assert_eq!(content.database(3), ["k=newer"]);
+    assert_eq!(content.database(4), ["a=1", "b=2", "expires=3"]);
+    assert_eq!(content.database(5), ["red=ada,bob,eve,zoe"]);
+    assert_eq!([content.expiry(4, "a"), content.expiry(5, "red")], [None, None]);
+    let [undecided] = &content.left_out[..] else { panic!("{:?}", content.left_out) };
+    assert!(undecided.starts_with("table t: all but the newest value of 1 undecided keys"));
+    let [owned, members] = &content.warnings[..] else { panic!("{:?}", content.warnings) };
+    assert!(owned.starts_with("table online: 2 records end with their node"), "{owned}");
+    assert!(members.starts_with("table teams: 3 members of sets"), "{members}");
+
+    // A daemon has no Rust resolver, so it exports the newest value and says so.
+    let resolve = |it| tombolo::Declaration { policy: tombolo::Policy::Resolve("r".into()), ..it };
+    tombolo_platform::task::block_on(servers[0].node.admin().alter_with("t", resolve)).unwrap();
+    assert_eq!(export(&mut servers[0].connect()).left_out, content.left_out);
+}
+
+#[test]
+fn an_export_has_the_value_that_each_policy_shows() {
+    let older = r#"{"v":2,"modified":2}"#;
+    let newer = r#"{"v":1,"modified":1}"#;
+    let cases = [
+        ("policy newest", newer),
+        ("policy last_writer_wins kind ordered_set", newer),
+        ("policy last_version(/v)", older),
+        ("policy last_modified", older),
+    ];
+    for (settings, expected) in cases {
+        let (servers, mut clients) = declared(&format!("{settings} index 4"));
+        write_both(&servers, &mut clients, [older, newer]);
+        for (server, client) in servers.iter().zip(&mut clients) {
+            until(settings, || client.call("get k") == expected);
+            let content = export(&mut server.connect());
+            assert_eq!(content.database(4), [format!("k={expected}")], "{settings}");
+            assert_eq!(content.left_out, [""; 0], "{settings}");
+        }
+    }
+}
+
+#[test]
+fn a_backup_and_an_export_have_the_result_of_the_function() {
+    let fleet = Fleet::new("n1 n2 n3");
+    let mut admin = fleet["n1"].connect();
+    load(&mut admin, UNION);
+    admin.ask("tombolo create t policy lua(union) index 4", "+OK|");
+    let [mut one, mut two] = ["n1", "n2"].map(|name| fleet.database(name, 4));
+    // No result is written while n3 is away, so the table keeps all siblings.
+    fleet.isolate("n3");
+    fleet.isolate("n1");
+    one.ask("mset k a gone a bad a", "+OK|");
+    std::thread::sleep(Duration::from_millis(20));
+    two.ask("mset k b gone - bad !", "+OK|");
+    fleet["n1"].node.admin().heal();
+    fleet["n2"].node.admin().heal();
+    let table = fleet["n1"].node.raw_table("t").unwrap();
+    let has_both = |key: &str| table.siblings(key.as_bytes()).len() == 2;
+    until("the sides have merged", || ["k", "gone", "bad"].into_iter().all(has_both));
+
+    let content = export(&mut fleet["n1"].connect());
+    assert_eq!(content.database(4), ["bad=!", "k=ab"]);
+    assert!(content.left_out.concat().contains("1 undecided keys"), "{:?}", content.left_out);
+    let (other, mut client) = server();
+    restore(&other, &backup(&fleet["n1"], Some("t")), Default::default());
+    client.ask("select t", "+OK|");
+    assert_eq!(client.call("mget k gone bad"), json!(["ab", null, "!"]));
+}
+
+#[test]
+fn an_export_has_the_expiries_of_a_default_ttl() {
+    let (server, mut client) = server();
+    run(&mut client, "tombolo create codes ttl 600000 index 4; select 4; set k 1");
+    let of_string = client.call("pexpiretime k").as_u64();
+    run(&mut client, "tombolo create teams kind bag ttl 600000 index 5; select 5");
+    run(&mut client, "sadd k ada; pexpire k 300000; sadd k bob");
+    let of_last_member = client.call("pexpiretime k").as_u64();
+    assert!(of_string.is_some() && of_last_member >= of_string);
+
+    let content = export(&mut server.connect());
+    assert_eq!([content.expiry(4, "k"), content.expiry(5, "k")], [of_string, of_last_member]);
+    assert_eq!(content.database(5), ["k=ada,bob"]);
+    assert_eq!((content.left_out.len(), content.warnings.len()), (0, 0));
 }

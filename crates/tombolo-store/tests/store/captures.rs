@@ -3,12 +3,13 @@
 use crate::common::{NOW, Writer};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tombolo_core::Store;
-use tombolo_data::encoding::PartKey;
+use tombolo_core::{EntryRef, Incarnation, Store, VisibleOwners};
+use tombolo_data::encoding::{Objects, PartKey};
 use tombolo_data::time::ClockOffset;
 use tombolo_data::{CollectionType, Value};
-use tombolo_store::{Capture, Captured, Grain, Order, Overrun};
+use tombolo_store::{Capture, Captured, Grain, Order, Overrun, Shown, View};
 
 /// Values by the keys of their records.
 type Content = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -152,4 +153,60 @@ fn keys_that_come_and_go_count_against_the_room_of_a_capture() {
         writer.remove(&key);
     }
     assert_eq!(stalled.next().unwrap().err(), Some(Overrun));
+}
+
+#[test]
+fn a_capture_keeps_the_owners_of_its_moment() {
+    let (mut writer, _) = Writer::open(Order::Hashed);
+    writer.put(b"key", b"value");
+    let owner = Incarnation(1);
+    writer.store.show_owners(Some(&VisibleOwners::from_iter([owner])), &[]);
+    let while_shown = begin(&mut writer, Grain::Records, usize::MAX);
+    writer.store.show_owners(Some(&VisibleOwners::default()), &[owner]);
+    let while_hidden = begin(&mut writer, Grain::Records, usize::MAX);
+    for (mut capture, keys) in [(while_shown, 1), (while_hidden, 0)] {
+        let mut content = Content::new();
+        read(&mut capture, usize::MAX, &mut content);
+        assert_eq!(content.len(), keys);
+        writer.store.show_owners(None, &[]);
+    }
+}
+
+/// The view of a bag without a second key.
+struct BagView;
+
+impl View for BagView {
+    fn view(&self, _: &[u8], siblings: &[EntryRef<'_>]) -> Shown {
+        Shown::Sibling(siblings.len() - 1)
+    }
+
+    fn objects(&self) -> Option<Objects> {
+        Some(Objects(None))
+    }
+}
+
+#[test]
+fn the_export_of_a_bag_fails_when_writers_replace_too_much_of_what_it_has_read() {
+    for (removed, expected) in [(50, Ok(999)), (1_000, Err(Overrun))] {
+        let (mut writer, reader) = Writer::open(Order::Ordered);
+        reader.set_view(Arc::new(BagView));
+        let object = |key: u16| Objects(None).place(&key.to_be_bytes(), &[7; 1_000]).0;
+        (0..1_000).for_each(|key| writer.put(&object(key), b""));
+        let capture = begin(&mut writer, Grain::Records, 100_000);
+        let mut export = capture.into_export(NOW, ClockOffset::NONE);
+        // The first key comes only after the export has a handle of every object.
+        let mut has_begun = false;
+        while !has_begun {
+            export.step(|_, _, _| has_begun = true).unwrap();
+        }
+        (0..removed).for_each(|key| writer.remove(&object(key)));
+        let mut keys = 0;
+        let result = loop {
+            match export.step(|_, _, _| keys += 1) {
+                Ok(true) => {}
+                end => break end.map(|_| keys),
+            }
+        };
+        assert_eq!(result, expected);
+    }
 }

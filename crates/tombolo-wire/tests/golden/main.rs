@@ -457,6 +457,15 @@ fn memory() {
 }
 
 #[test]
+fn functions() {
+    let tables = vec![TableId(0x0102), TableId(3)];
+    let mut out = Vec::new();
+    tombolo_wire::encode_functions(&mut out, &tables);
+    assert_bytes(&out, "12000000 27 02 0201000000000000 0300000000000000");
+    assert_eq!(decode_frame(&out[4..], SENDER, &mut Vec::new()), Ok(Frame::Functions(tables)));
+}
+
+#[test]
 fn busy() {
     let mut out = Vec::new();
     tombolo_wire::encode_busy(&mut out);

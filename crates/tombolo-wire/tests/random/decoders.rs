@@ -45,6 +45,10 @@ pub fn decode_frames(frame: &[u8]) {
         }
         Ok(Frame::Relayed { .. }) => assert!(frame.len() >= 10),
         Ok(Frame::Memory { .. }) => assert_eq!(frame.len(), 17),
+        Ok(Frame::Functions(tables)) => {
+            tombolo_wire::encode_functions(&mut again, &tables);
+            assert_eq!(&again[4..], frame);
+        }
         Ok(Frame::Busy) => assert_eq!(frame.len(), 1),
         Ok(Frame::Strict(message)) => assert_eq!(message, &frame[1..]),
         Ok(Frame::Releases(releases)) => {

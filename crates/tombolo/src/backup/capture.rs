@@ -9,6 +9,8 @@ use crate::table::capture::capture_all;
 use tombolo_core::Millis;
 use tombolo_data::Value;
 use tombolo_store::Capture;
+#[cfg(feature = "raw")]
+use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
 /// Reason why there is no backup.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -79,6 +81,50 @@ impl TableCapture {
         let captured = captured.map_err(|_| BackupError::TooSlow { table: self.name.clone() })?;
         self.capture.show(captured, self.at, self.offset, see);
         Ok(true)
+    }
+
+    /// Reads the table as the keys of a Redis database instead. Call this before any step.
+    #[cfg(feature = "raw")]
+    pub fn into_export(self) -> TableExport {
+        TableExport { name: self.name, reader: self.capture.into_export(self.at, self.offset) }
+    }
+}
+
+/// The keys of a table at one moment, as Redis can store them; from [`TableCapture::into_export`].
+///
+/// Each key of a bag is a set, and a record with a lease expires at the end of the lease's term.
+#[cfg(feature = "raw")]
+pub struct TableExport {
+    name: String,
+    reader: ExportReader,
+}
+
+#[cfg(feature = "raw")]
+debug_as!(TableExport, export, table: export.name);
+
+#[cfg(feature = "raw")]
+impl TableExport {
+    /// Returns the name of the table.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Passes the next few keys to `see`, or none, each with its value and expiry. Returns false at
+    /// the end. One step of a bag sorts all its objects, so call this on a thread that may block.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::TooSlow`].
+    pub fn step(
+        &mut self,
+        see: impl FnMut(&[u8], ExportedValue<'_>, Option<std::time::SystemTime>),
+    ) -> Result<bool, BackupError> {
+        self.reader.step(see).map_err(|_| BackupError::TooSlow { table: self.name.clone() })
+    }
+
+    /// Returns what the keys so far do not express.
+    pub fn losses(&self) -> ExportLosses {
+        self.reader.losses()
     }
 }
 

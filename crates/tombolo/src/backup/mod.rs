@@ -2,6 +2,11 @@
 //!
 //! A backup has no dots and no stamps, so it can be restored into any cluster at any time.
 //!
+//! A backup of a table with a conflict function in Lua also has the text of that function.
+//!
+//! A restore creates a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), but neither writes
+//! nor deletes its records: see [`RestoreOptions::adopt_owned`].
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -26,6 +31,7 @@
 
 pub(crate) mod capture;
 mod format;
+pub(crate) mod function_texts;
 mod report;
 mod restore;
 mod save;

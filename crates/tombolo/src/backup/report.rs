@@ -34,8 +34,20 @@ pub struct RestoredTable {
     pub expired: u64,
     /// Keys that an exact restore deleted, because the backup lacks them.
     pub deleted: u64,
+    /// Records left out because they belonged to a lease or a node: see
+    /// [`RestoreOptions::adopt_owned`](super::RestoreOptions::adopt_owned).
+    #[serde(default)]
+    pub owned: u64,
     /// Reason why the table was skipped: it is declared differently here.
     pub refused: Option<String>,
+    /// Both policies, if the table has another one than in the backup. The table keeps its own.
+    pub kept_policy: Option<String>,
+    /// A text with the remedy, if the cluster still lacks the table's conflict function.
+    pub missing_function: Option<String>,
+    /// True if `missing_function` is about a Lua text, which somebody has to load. A Rust function
+    /// comes with its program, which may start after the restore.
+    #[serde(default)]
+    pub lacks_lua_text: bool,
 }
 
 /// Error that ended a restore. Keys before the error may have been restored, unless it was a dry
@@ -66,9 +78,9 @@ pub enum RestoreError {
         /// Reason why the write failed.
         error: Box<WriteError>,
     },
-    /// A table that had fragments in release 0.3.0 or earlier has a key that begins with the bytes
-    /// `FF 54 FF`. Without fragments, a table with the policy `newest` reserves such keys for
-    /// collections. The policy `last_writer_wins` reserves none.
+    /// The backup has a key that begins with the bytes `FF 54 FF`, and the table reserves such keys
+    /// for collections. The saved table did not: it had another policy than `newest`, or it had
+    /// fragments in release 0.3.0 or earlier. The policy `last_writer_wins` reserves no keys.
     #[error(
         "table {table:?} is restored only in part: a key begins with the bytes FF 54 FF, which the \
          policy newest reserves for collections. Run `tombolo alter {table} --policy \
@@ -82,6 +94,18 @@ pub enum RestoreError {
     /// One large collection may hold only some of its saved members.
     #[error("the restore was interrupted, and is done only in part; run it again")]
     Interrupted,
+    /// Everything is restored on this node, but a linked node cannot get it, because the merge of a
+    /// table with that node waits for an operator.
+    #[error(
+        "everything was written, but {node} does not get table {table:?} while their merge is \
+         blocked; `tombolo preview` shows why. Unblock the merge, and run the restore again"
+    )]
+    MergeBlocked {
+        /// Name of the table.
+        table: String,
+        /// Name of the linked node.
+        node: String,
+    },
     /// Everything is restored on this node, but nodes that were up have not confirmed it in time.
     #[error(
         "everything was written, but {} did not confirm it in time; keep this node running, and \

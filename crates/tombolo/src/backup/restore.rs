@@ -1,8 +1,21 @@
-//! Restoring a backup.
+//! Restores a backup while its bytes arrive.
+//!
+//! A backup has the declarations of its tables first, and then pieces of their keys. For each
+//! declaration, [`Restore`] opens or creates the table, and makes a `Target` of it. The target
+//! compares each saved key with the table, and writes the keys that differ. Deletes wait until the
+//! whole file has arrived, so that a truncated file deletes nothing.
+//!
+//! Two kinds of tables are special:
+//!
+//! - The records of a table with `owner_down=hide` are left alone: see
+//!   [`RestoreOptions::adopt_owned`].
+//! - The texts of Lua functions go with the tables that name them: see `function_texts`.
 
 use super::format::{self, Header, Item};
+use super::function_texts::{FUNCTION_TEXTS, RestoredTexts, completes};
 use super::report::{RestoreError, Restored, RestoredTable};
-use super::target::Target;
+use super::target::{RestoreMode, Target};
+use crate::callback::policy::{describe_missing_function, registered_name};
 use crate::model::debug_as;
 use crate::node::Node;
 use crate::patience::give_way;
@@ -10,7 +23,8 @@ use crate::snapshot::{Content, Reader, content};
 use crate::table::RawTable;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tombolo_core::{Declaration, Dot, Incarnation, VersionVector};
+use tombolo_core::{Declaration, Dot, Incarnation, OwnerDown, Policy, VersionVector};
+use tombolo_data::saved::Piece;
 use tombolo_platform::current;
 use tombolo_platform::timer;
 use tombolo_wire::BackupTable;
@@ -33,6 +47,14 @@ pub struct RestoreOptions {
     /// True to delete the keys that the backup lacks, or that have expired in it. With a backup of
     /// all tables, that empties the tables that it lacks. It takes about 30 bytes for each key.
     pub exact: bool,
+    /// True to restore the records of tables with [`OwnerDown::Hide`] too. They then belong to the
+    /// restoring node, and stay until that node restarts.
+    ///
+    /// By default a restore creates such a table, but neither writes nor deletes its records. They
+    /// describe the clients and processes that run now, and a backup does not name their owners.
+    /// For example, Ada was online at the time of the backup, and has left since. If her record
+    /// were restored, no lease would ever remove it.
+    pub adopt_owned: bool,
 }
 
 /// A restore of a backup; from [`Node::restore`].
@@ -48,6 +70,7 @@ pub struct Restore {
     header: Option<Header>,
     /// The tables of the backup by their numbers. `None` for those that were not asked for.
     targets: Vec<Option<Target>>,
+    texts: RestoredTexts,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
     /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
@@ -102,6 +125,7 @@ impl Restore {
         }
         self.reader.end()?;
         let header = self.header.take().ok_or_else(|| content("it has no header"))?;
+        self.open_texts().await?;
         let mut targets: Vec<Target> = self.targets.drain(..).flatten().collect();
         if targets.iter().any(|target| target.open_bytes() > 0) {
             return Err(content("a key has no last piece").into());
@@ -111,15 +135,27 @@ impl Restore {
             self.node.look_up(only).await.map_err(RestoreError::TablesUnknown)?;
             for table in self.node.raw_tables() {
                 let name = table.name().to_owned();
-                if self.wants(&name) && targets.iter().all(|target| target.report.name != name) {
+                let declaration = table.declaration();
+                let mode = self.mode_of(&name, &declaration);
+                let is_saved = targets.iter().any(|target| target.report.name == name);
+                if self.wants(&name) && mode == RestoreMode::Exact && !is_saved {
                     let report = RestoredTable { name, ..RestoredTable::default() };
-                    targets.push(Target::new(report, Some(table), self.options.dry_run, true));
+                    let dry_run = self.options.dry_run;
+                    targets.push(Target::new(
+                        report,
+                        declaration.policy,
+                        Some(table),
+                        dry_run,
+                        mode,
+                    ));
                 }
             }
         }
         for target in &mut targets {
             target.caught_up().await?;
             target.delete_others().await?;
+            self.complete_policy(target).await;
+            self.report_missing_function(target);
         }
         let down = if self.options.dry_run { Vec::new() } else { self.confirm(&targets).await? };
         Ok(Restored { tables: targets.into_iter().map(|target| target.report).collect(), down })
@@ -128,6 +164,16 @@ impl Restore {
     fn wants(&self, table: &str) -> bool {
         let RestoreOptions { only, spared, .. } = &self.options;
         only.as_ref().map_or_else(|| spared.iter().all(|it| it != table), |only| only == table)
+    }
+
+    fn mode_of(&self, table: &str, declaration: &Declaration) -> RestoreMode {
+        if declaration.owner_down == OwnerDown::Hide && !self.options.adopt_owned {
+            RestoreMode::SkipOwned
+        } else if self.options.exact && table != FUNCTION_TEXTS {
+            RestoreMode::Exact
+        } else {
+            RestoreMode::Write
+        }
     }
 
     async fn take_in(&mut self, block: &[u8]) -> Result<(), RestoreError> {
@@ -144,16 +190,18 @@ impl Restore {
             let (item, after) = format::read(rest)?;
             rest = after;
             match item {
-                Item::Table(table) => {
-                    let target = self.begin(table).await?;
-                    self.targets.push(target);
+                Item::Table(table) if table.name == FUNCTION_TEXTS => {
+                    self.texts.unopened = Some((self.targets.len(), table));
+                    self.targets.push(None);
                 }
+                Item::Table(table) if self.wants(&table.name) => {
+                    let target = self.open(table).await?;
+                    self.targets.push(Some(target));
+                }
+                Item::Table(_) => self.targets.push(None),
                 Item::Piece(number, piece, encoded) => {
-                    let target = self.targets.get_mut(number);
-                    let target = target.ok_or_else(|| content("a key is of no table"))?;
-                    if let Some(target) = target.as_mut().filter(|it| it.report.refused.is_none()) {
-                        target.take(&piece, encoded).await?;
-                    }
+                    self.open_texts().await?;
+                    self.take_piece(number, &piece, encoded).await?;
                 }
             }
         }
@@ -168,34 +216,116 @@ impl Restore {
         Ok(())
     }
 
-    /// Opens a table of the backup, or creates it.
-    async fn begin(&self, table: BackupTable) -> Result<Option<Target>, RestoreError> {
-        let BackupTable { name, declaration: saved, had_fragments } = table;
-        if !self.wants(&name) {
-            return Ok(None);
+    /// Passes a piece to the table with this number, unless the piece is not to be restored.
+    async fn take_piece(
+        &mut self,
+        number: usize,
+        piece: &Piece<'_>,
+        encoded: &[u8],
+    ) -> Result<(), RestoreError> {
+        let wants_all_texts = self.wants(FUNCTION_TEXTS);
+        let target = self.targets.get_mut(number).ok_or_else(|| content("a key is of no table"))?;
+        let Some(target) = target.as_mut().filter(|it| it.report.refused.is_none()) else {
+            return Ok(());
+        };
+        if target.report.name == FUNCTION_TEXTS {
+            let is_needed = self.texts.note_text(piece.key);
+            if !is_needed && !wants_all_texts {
+                return Ok(());
+            }
         }
+        target.take(piece, encoded).await
+    }
+
+    /// Opens the backup's table of Lua texts, if it has one that is wanted or needed. Call this
+    /// after the declarations of all tables. Further calls do nothing.
+    async fn open_texts(&mut self) -> Result<(), RestoreError> {
+        let Some((number, table)) = self.texts.unopened.take() else { return Ok(()) };
+        if self.wants(FUNCTION_TEXTS) || self.texts.needs_any() {
+            self.targets[number] = Some(self.open(table).await?);
+        }
+        Ok(())
+    }
+
+    /// Opens a table of the backup, or creates it.
+    async fn open(&mut self, table: BackupTable) -> Result<Target, RestoreError> {
+        let BackupTable { name, declaration: saved, had_fragments } = table;
         // Any other run finds a table of the cluster when it tries to create it.
         if self.options.dry_run {
             self.node.look_up(Some(&name)).await.map_err(RestoreError::TablesUnknown)?;
         }
+        let mode = self.mode_of(&name, &saved);
+        let mut policy = saved.policy.clone();
         let mut table = self.node.raw_table(&name);
         let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };
         match table.as_ref().map(|table| table.declaration()) {
-            Some(known) if takes_keys_of(&known, &saved, had_fragments) => {}
+            Some(known) if takes_keys_of(&known, &saved, had_fragments) => {
+                policy = known.policy;
+                report.kept_policy = (policy != saved.policy)
+                    .then(|| format!("it is {policy} here, and {} in the backup", saved.policy));
+            }
             Some(known) => {
                 report.refused = Some(format!("it is {known} here, and {saved} in the backup"));
-                table = None;
+                return Ok(Target::new(report, policy, None, self.options.dry_run, mode));
             }
             None if self.options.dry_run => {}
             None => {
-                let created = self.node.raw_table_with(&report.name, saved).await;
+                let created = self.node.raw_table_with(&report.name, saved.clone()).await;
                 let failed = |error| RestoreError::Create { table: report.name.clone(), error };
                 table = Some(created.map_err(failed)?);
             }
         }
-        let target = Target::new(report, table, self.options.dry_run, self.options.exact);
+        // With the saved text, an operator can give the table its saved policy again.
+        self.texts.note_policy(&saved.policy);
+        self.texts.note_policy(&policy);
+        let mut target = Target::new(report, policy, table, self.options.dry_run, mode);
+        target.completed_policy = Some(saved.policy).filter(|it| completes(it, &target.policy));
         target.caught_up().await?;
-        Ok(Some(target))
+        Ok(target)
+    }
+
+    /// Gives the saved digest to a table whose Lua policy has none, if that text is there now.
+    async fn complete_policy(&self, target: &mut Target) {
+        let completed = target.completed_policy.take();
+        let Some(saved) = completed.filter(|it| self.texts.has_text(&self.node, it)) else {
+            return;
+        };
+        // A daemon may have completed the policy meanwhile, from a library that was loaded.
+        let complete = |mut declaration: Declaration| {
+            if completes(&saved, &declaration.policy) {
+                declaration.policy = saved.clone();
+            }
+            declaration
+        };
+        let name = &target.report.name;
+        if !self.options.dry_run
+            && let Err(error) = self.node.admin().alter_with(name, complete).await
+        {
+            // The report then says that the table lacks its function.
+            return tracing::warn!(table = name, "the restore cannot set policy={saved}: {error}");
+        }
+        target.policy = saved;
+        target.report.kept_policy = None;
+    }
+
+    /// Notes in the report of a restored table that the cluster lacks its conflict function.
+    fn report_missing_function(&self, target: &mut Target) {
+        let Target { report, policy, table, .. } = target;
+        if report.refused.is_some() {
+            return;
+        }
+        let engine = self.node.engine();
+        report.lacks_lua_text =
+            matches!(policy, Policy::Lua(_)) && !self.texts.has_text(&self.node, policy);
+        // The peers have not yet announced their functions for a table that was just created. But
+        // each has named the resolvers of its builder when it linked.
+        let lacks_rust_function = registered_name(policy).is_some_and(|name| {
+            !table.as_ref().is_some_and(|table| engine.has_function_of(table))
+                && !engine.membership().has_function(name)
+        });
+        if report.lacks_lua_text || lacks_rust_function {
+            report.missing_function = Some(describe_missing_function(&report.name, policy));
+        }
     }
 
     /// Waits until the nodes that are up have all that this node has of the tables. That includes
@@ -220,25 +350,42 @@ impl Restore {
                 return Ok(down);
             }
             if current().steady() - begun >= CONFIRMED_WITHIN {
-                return Err(RestoreError::Late { nodes });
+                return Err(self.unconfirmed(targets, nodes));
             }
             timer::sleep(LOOK_AGAIN).await;
         }
+    }
+
+    /// Returns the error for `nodes` that are up, but have not confirmed the restore in time.
+    fn unconfirmed(&self, targets: &[Target], nodes: Vec<String>) -> RestoreError {
+        for table in self.node.status().tables {
+            let is_target = |target: &Target| target.report.name == table.name;
+            let blocked = table.held.iter().find(|held| nodes.contains(&held.peer));
+            if let Some(held) = blocked.filter(|_| targets.iter().any(is_target)) {
+                return RestoreError::MergeBlocked { table: table.name, node: held.peer.clone() };
+            }
+        }
+        RestoreError::Late { nodes }
     }
 }
 
 /// Returns true if the keys of a table that was declared as `saved` mean the same in a table that
 /// is declared as `known`.
+///
+/// A backup has no siblings, so the policy hardly matters. For example, a table whose Lua library
+/// was edited after the backup has another digest, and must still be restored. Only two effects of
+/// a policy count: `per=` changes the keys of a bag's records, and collections need `newest`.
 fn takes_keys_of(known: &Declaration, saved: &Declaration, had_fragments: bool) -> bool {
     let mut expected = saved.clone();
     expected.evict = known.evict;
     expected.max_memory = known.max_memory;
-    // A table with fragments had only strings, and may need another policy to take all of their
-    // keys: see `RestoreError::ReservedKey`.
-    if had_fragments && saved.takes_collections() {
-        expected.policy = known.policy.clone();
-    }
+    expected.merge = known.merge;
+    expected.policy = known.policy.clone();
+    // A table with fragments had only strings.
+    let may_have_collections = saved.takes_collections() && !had_fragments;
     *known == expected
+        && known.policy.per() == saved.policy.per()
+        && (known.takes_collections() || !may_have_collections)
 }
 
 /// Returns true unless `peer` is known to have every write of a table that `seen` covers.
@@ -256,6 +403,7 @@ impl Node {
             header: None,
             is_feeding: false,
             targets: Vec::new(),
+            texts: RestoredTexts::default(),
             up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::capture::{BackupError, TableCapture};
 use super::format::{self, Header};
+use super::function_texts::{FUNCTION_TEXTS, saved_text};
 use crate::clock::now;
 use crate::model::debug_as;
 use crate::node::Node;
@@ -92,7 +93,8 @@ impl Node {
     /// Begins a [backup](crate::backup) of all tables, or only of the table `only`. The cluster can
     /// be written meanwhile. The call waits until no transaction holds one of the tables.
     ///
-    /// The backup has every write to a strict table that was acknowledged before the call.
+    /// The backup has every write to a strict table that was acknowledged before the call. A backup
+    /// of one table also has the text of that table's Lua function, if this node has the text.
     ///
     /// # Errors
     ///
@@ -122,8 +124,19 @@ impl Node {
         let mut out = Vec::new();
         let mut writer = Writer::new(Content::Backup, &mut out);
         writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
+        let mut text = None;
         for table in &tables {
-            format::write_table(writer.raw(), table.name(), &table.declaration());
+            let declaration = table.declaration();
+            format::write_table(writer.raw(), table.name(), &declaration);
+            writer.settle(&mut out);
+            if only.is_some() {
+                text = saved_text(self, &declaration.policy);
+            }
+        }
+        if let Some((declaration, piece)) = text {
+            format::write_table(writer.raw(), FUNCTION_TEXTS, &declaration);
+            format::begin_piece(writer.raw(), tables.len() as u32);
+            writer.raw().extend(piece);
             writer.settle(&mut out);
         }
         Ok(Backup { writer: Some(writer), sources, out })

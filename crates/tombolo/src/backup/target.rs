@@ -9,6 +9,7 @@ use crate::snapshot::content;
 use crate::table::RawTable;
 use std::collections::HashSet;
 use std::time::Duration;
+use tombolo_core::{LeaseId, Policy};
 use tombolo_data::Value;
 use tombolo_data::saved::{Comparison, Found, Piece, Saving};
 use tombolo_platform::current;
@@ -27,12 +28,28 @@ const WRITES: usize = 1_024;
 /// Bytes of pieces at which a transaction ends.
 const BYTES: usize = 256 << 10;
 
+/// What a restore does to the records of one table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestoreMode {
+    /// It only counts the saved records, because they belonged to leases or nodes.
+    SkipOwned,
+    /// It writes the saved keys, and leaves other keys alone.
+    Write,
+    /// It writes the saved keys, and deletes all other keys.
+    Exact,
+}
+
 /// A table that keys are restored to.
 pub(super) struct Target {
     pub(super) report: RestoredTable,
+    /// The policy that the table has after the restore.
+    pub(super) policy: Policy,
+    /// The saved policy `lua(NAME@DIGEST)`, if the table has `lua(NAME)` and so names no text yet.
+    pub(super) completed_policy: Option<Policy>,
     /// `None` in a dry run, if a restore would create the table.
     pub(super) table: Option<RawTable>,
     dry_run: bool,
+    mode: RestoreMode,
     /// Hashes of the keys that the backup has, if the others are to be deleted.
     saved: Option<HashSet<u128>>,
     /// The key whose pieces are arriving. It is written only once all are here, so that a file
@@ -59,15 +76,19 @@ struct Pieces {
 impl Target {
     pub(super) fn new(
         report: RestoredTable,
+        policy: Policy,
         table: Option<RawTable>,
         dry_run: bool,
-        exact: bool,
+        mode: RestoreMode,
     ) -> Target {
         Target {
             report,
+            policy,
+            completed_policy: None,
             table,
             dry_run,
-            saved: exact.then(HashSet::new),
+            mode,
+            saved: (mode == RestoreMode::Exact).then(HashSet::new),
             open: None,
             unwritten: Pieces::default(),
             ack: Ack::All,
@@ -85,6 +106,14 @@ impl Target {
         piece: &Piece<'_>,
         encoded: &[u8],
     ) -> Result<(), RestoreError> {
+        // An earlier release could save the grant of a lease while the table was being altered.
+        if piece.key.starts_with(&LeaseId::RECORDS) {
+            return Ok(());
+        }
+        if self.mode == RestoreMode::SkipOwned {
+            self.report.owned += u64::from(piece.is_first);
+            return Ok(());
+        }
         let is_reserved = |table: &RawTable| table.look(|at| at.is_reserved(piece.key));
         if piece.is_first && self.table.as_ref().is_some_and(is_reserved) {
             return Err(RestoreError::ReservedKey { table: self.report.name.clone() });
@@ -141,12 +170,11 @@ impl Target {
 
     fn compare(&self, piece: &Piece<'_>) -> Comparison {
         let Some(table) = &self.table else {
-            return Comparison::begin(piece, Value::Missing, false, now());
+            return Comparison::begin(piece, Value::Missing, now());
         };
-        let has_ttl = table.rules().ttl.is_some();
         table.look(|at| {
             let now = tombolo_data::time::millis_at(at.now());
-            at.value(piece.key, |held| Comparison::begin(piece, held, has_ttl, now))
+            at.value(piece.key, |held| Comparison::begin(piece, held, now))
         })
     }
 

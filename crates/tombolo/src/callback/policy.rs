@@ -30,6 +30,18 @@ pub(crate) fn registered_name(policy: &Policy) -> Option<&str> {
     }
 }
 
+/// Returns a text that tells an operator that the function of `policy` is missing, and what to do.
+pub(crate) fn describe_missing_function(table: &str, policy: &Policy) -> String {
+    let remedy = match policy {
+        Policy::Lua(function) => {
+            let name = function.split_once('@').map_or(function.as_str(), |(name, _)| name);
+            format!("on a daemon, run FUNCTION LOAD, then TOMBOLO ALTER {table} POLICY lua({name})")
+        }
+        _ => "start a program that opens the table with it, or alter the policy".to_owned(),
+    };
+    format!("the function of policy={policy} is missing, so conflicts stay undecided; {remedy}")
+}
+
 /// Policy of a table, with the functions that it needs to judge siblings.
 pub(crate) struct Judge {
     table: String,
@@ -164,6 +176,12 @@ impl Judge {
             }
             _ => self.calls_program && self.resolver().is_none(),
         }
+    }
+
+    /// True if this node itself must have the function. That holds for Lua in a daemon, because
+    /// every daemon gets the text. Other nodes can leave a conflict to a peer that has one.
+    pub(crate) fn needs_own_function(&self) -> bool {
+        matches!(self.policy, Policy::Lua(_)) && self.functions.interpreter().is_some()
     }
 
     /// True if the function is missing, and may still come: its text travels in another table.

@@ -3,6 +3,7 @@
 //! The state is in [`parts`]. The other modules have the work that needs several of them.
 
 mod effects;
+mod functions;
 mod leases;
 mod linking;
 mod liveness;

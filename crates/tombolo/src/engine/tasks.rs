@@ -19,6 +19,9 @@ use tombolo_platform::net::Listener;
 /// Interval of additional pings on the data lane while the program asks how old the data is.
 const FRESH: Duration = Duration::from_millis(200);
 
+/// Interval at which the node looks for the conflict functions of its tables.
+const FUNCTION_CHECK: Duration = Duration::from_secs(1);
+
 /// Time without another refusal after which the node's name counts as free. The peer that refused
 /// it is gone then.
 const REFUSAL_OVER: Duration = Duration::from_secs(6);
@@ -84,6 +87,7 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
 async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
     let rest = engine.links.timeouts().idle_tick();
     let mut last_fresh = Instant::now();
+    let mut last_function_check = Instant::now();
     let mut monitor = LinkMonitor::new();
     loop {
         schedule::next(TICK, rest, busy(&engine, &monitor)).await;
@@ -92,6 +96,10 @@ async fn run_ticker(engine: Arc<Engine>, pulse: Pulse) {
         if last_fresh.elapsed() >= FRESH {
             last_fresh = Instant::now();
             engine.membership.refresh_ages(&engine.links);
+        }
+        if last_function_check.elapsed() >= FUNCTION_CHECK {
+            last_function_check = Instant::now();
+            engine.check_functions();
         }
         engine.forget_name_refusal(REFUSAL_OVER);
         engine.membership.check_unsure(&engine.driver);

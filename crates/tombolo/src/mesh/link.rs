@@ -4,6 +4,7 @@ use super::activity::LinkActivity;
 use super::data_probes::DataProbes;
 use super::dumps::Dumps;
 use super::excuse::Excuse;
+use super::functions::LinkFunctions;
 use super::handshake::Outdated;
 use super::in_flight::{InFlight, weight_of_piece};
 use super::lane::{Flushed, Lane};
@@ -79,6 +80,8 @@ pub(crate) struct Link {
     pub(crate) in_flight: InFlight,
     /// Requests of the two nodes to read each other's tables.
     pub(crate) dumps: Dumps,
+    /// The conflict functions that the two nodes have.
+    pub(crate) functions: LinkFunctions,
     /// Callers that wait for the answer to a ping, by the time of sending.
     pinging: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
     /// Notified when an answer to a ping arrives on the data lane.
@@ -175,6 +178,7 @@ impl Link {
             slowest: Slowest::default(),
             in_flight: InFlight::default(),
             dumps: Dumps::default(),
+            functions: LinkFunctions::default(),
             pinging: Mutex::default(),
             refreshed: Notify::new(),
         };
@@ -251,6 +255,14 @@ impl Link {
     pub(crate) fn say_memory(&self, used: u64, limit: Option<u64>) {
         let lane = if self.control.waiting() > 0 { &self.control } else { &self.data };
         lane.push_message(|out| tombolo_wire::encode_memory(out, used, limit));
+    }
+
+    /// Tells the peer the `tables` whose conflict function this node has, if they have changed.
+    pub(crate) fn announce_functions(&self, tables: &[TableId]) {
+        if self.functions.update_own(tables) {
+            self.control.push_message(|out| tombolo_wire::encode_functions(out, tables));
+            self.flush_control();
+        }
     }
 
     /// Tells the peer that this node is alive, but answers late.

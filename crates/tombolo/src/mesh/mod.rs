@@ -5,6 +5,7 @@ mod batching;
 mod data_probes;
 pub(crate) mod dumps;
 pub(crate) mod excuse;
+mod functions;
 pub(crate) mod handshake;
 pub(crate) mod in_flight;
 pub(crate) mod lane;

@@ -8,6 +8,7 @@ pub(crate) mod risks;
 mod sites;
 mod verdict;
 
+use crate::callback::policy::describe_missing_function;
 use crate::clock::{moment, steady, steady_moment};
 use crate::engine::Engine;
 use crate::engine::parts::tables::registry::Host;
@@ -72,6 +73,7 @@ pub(crate) fn of(
     let (verdict, line) = stuck(engine).or(judged).unwrap_or_else(|| joining(engine));
     let memory = engine.tables().memory_status();
     let line = line + &wrong_clocks(&clocks, &engine.me().name) + &remark(&memory);
+    let line = line + &verdict::of_functions(&tables);
     let summary = members::of(engine, &members, &tables);
     Status {
         name: engine.me().name.clone(),
@@ -280,6 +282,9 @@ fn table(
     // Read the pause before locking the table. A pause holds the turnstile's lock while it waits
     // for the node's lock, which comes before all table locks.
     let paused = shared.access().turnstile().status();
+    // The alarm of a table that was just altered to need no function lasts until the next check.
+    let missing_function = (shared.judging().is_function_missing() && shared.judge().calls_program)
+        .then(|| describe_missing_function(shared.name(), &view.declaration.policy));
     Some(shared.with(|table| {
         let written = table.last_written();
         for (peer, contact) in table.contacts() {
@@ -305,6 +310,7 @@ fn table(
             unacknowledged: written - table.acked_by_all().min(written),
             writes: written,
             conflict,
+            missing_function,
             epoch: view.epoch,
             hidden: table.hidden(),
             siblings: table.sibling_keys(),

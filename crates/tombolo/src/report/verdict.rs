@@ -67,6 +67,16 @@ pub(crate) fn of(
     (Verdict::Whole, line)
 }
 
+/// Returns a suffix for the summary line if the conflict function of some table is missing.
+pub(crate) fn of_functions(tables: &[TableStatus]) -> String {
+    let mut lacking = tables.iter().filter(|table| table.missing_function.is_some());
+    let Some(TableStatus { name, .. }) = lacking.next() else { return String::new() };
+    match lacking.count() {
+        0 => format!("; table {name} lacks its conflict function"),
+        others => format!("; table {name} and {others} more lack their conflict functions"),
+    }
+}
+
 /// Returns the end of the summary line: the faults of the strict tables, if they have any.
 pub(crate) fn of_strict(group: Option<&StrictStatus>) -> &'static str {
     match group.map(|group| (group.unavailable.is_some(), !group.alarms.is_empty())) {

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tombolo::backup::{RestoreError, RestoreOptions};
 use tombolo::raw::{End, Member, RawTable, Transaction, TransactionError, cluster_time};
 use tombolo::{Ack, Consistency, Database, Declaration, Evict, Kind, Node, Policy, WriteError};
+use tombolo_world::{apply, simulated};
 
 /// Returns three nodes with an ordered database. The last one follows.
 async fn database() -> (Vec<Node>, Vec<RawTable>) {
@@ -349,4 +350,63 @@ async fn a_reserved_key_of_a_table_with_fragments_restores_under_another_policy(
     let keys: u64 = report.tables.iter().map(|table| table.added + table.same).sum();
     assert_eq!(keys, 300, "{report:?}");
     assert!(content(&plain).contains(&(b"\xffT\xff:099".to_vec(), b"value:099".to_vec())));
+}
+
+#[tokio::test]
+async fn a_table_with_another_policy_is_restored() {
+    let policies = ["last_writer_wins", "merge_only", "last_version(/v)", "ignore", "newest"];
+    let source = start("n1", &[]).await;
+    let saved = source.raw_table_with("t", Declaration::last_writer_wins()).await.unwrap();
+    saved.insert(b"key", b"1", None).unwrap();
+    let file = file(&source, None).await;
+    for policy in policies {
+        let node = start("n2", &[]).await;
+        let declaration = Declaration { policy: policy.parse().unwrap(), ..Declaration::default() };
+        let table = node.raw_table_with("t", declaration.clone()).await.unwrap();
+        // Under `last_writer_wins` the restored key must beat the tombstone of this delete.
+        table.insert(b"key", b"2", None).unwrap();
+        table.remove(b"key").unwrap();
+        let report = restored(&node, &file, false).await.remove(0);
+        assert_eq!(report.kept_policy.is_some(), policy != "last_writer_wins");
+        assert_eq!((content(&table), table.declaration()), (content(&saved), declaration));
+    }
+}
+
+#[tokio::test]
+async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
+    let declared = |kind, policy: &str| Declaration {
+        kind,
+        policy: policy.parse().unwrap(),
+        ..Declaration::default()
+    };
+    let cases = [
+        [declared(Kind::Set, "newest"), declared(Kind::Set, "merge_only")],
+        [declared(Kind::Bag, "newest"), declared(Kind::Bag, "last_modified(per=/id)")],
+    ];
+    for [saved, known] in cases {
+        let [source, node] = [start("n1", &[]).await, start("n2", &[]).await];
+        source.raw_table_with("t", saved).await.unwrap();
+        node.raw_table_with("t", known).await.unwrap();
+        assert!(restored(&node, &file(&source, None).await, false).await[0].refused.is_some());
+    }
+}
+
+#[apply(simulated)]
+async fn a_restore_into_a_table_whose_merge_is_blocked_says_so() {
+    let (nodes, _) = cluster(2).await;
+    let ignores = Declaration { policy: Policy::Ignore, ..Declaration::default() };
+    let tables = declare(&nodes, "apart", &ignores).await;
+    cut_apart(&nodes[..1], &nodes[1..]);
+    until("the nodes are apart", || nodes.iter().all(|it| it.other_nodes().is_empty())).await;
+    tables[0].insert(b"key", b"1", None).unwrap();
+    tables[1].insert(b"key", b"2", None).unwrap();
+    let file = file(&nodes[0], Some("apart")).await;
+    heal_all(&nodes);
+    let is_blocked = || nodes[0].status().tables.iter().any(|table| !table.held.is_empty());
+    until("the merge is blocked", is_blocked).await;
+    tables[0].remove(b"key").unwrap();
+
+    let error = try_restore(&nodes[0], &file, RestoreOptions::default()).await.unwrap_err();
+    assert_eq!(error, RestoreError::MergeBlocked { table: "apart".into(), node: "n2".into() });
+    assert_eq!(content(&tables[0]), [(b"key".to_vec(), b"1".to_vec())]);
 }

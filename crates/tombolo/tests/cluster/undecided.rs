@@ -1,5 +1,6 @@
 //! Writes to keys with siblings, where the table's function is missing or fails.
 
+use crate::backups::{file, restored};
 use crate::common::{cut_apart, declared, heal_all, start, until, whole};
 use crate::verbs::Verbs;
 use parking_lot::RwLock;
@@ -142,4 +143,55 @@ async fn one_program_writes_the_outcomes_whatever_happens_to_other_keys() {
     drop(closed);
     all_have_siblings(&nodes, 1).await;
     assert!((1..1_000).all(|key| tables[0].get(&key) == Ok(Some(3))));
+}
+
+/// Returns the alarm of a node for a missing conflict function.
+fn missing_function(node: &Node) -> Option<String> {
+    node.status().tables.into_iter().find_map(|table| table.missing_function)
+}
+
+#[apply(simulated)]
+async fn a_function_that_no_linked_node_has_raises_an_alarm() {
+    for (policy, name) in [("resolve(union)", "union"), ("last_version(size)", "size")] {
+        let nodes = beside_a_daemon().await;
+        let _tables = open(&nodes, declared(policy)).await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert_eq!(nodes.iter().find_map(missing_function), None, "a linked program has it");
+
+        cut_apart(&nodes[..1], &nodes[1..]);
+        until("the alarm", || missing_function(&nodes[0]).is_some()).await;
+        assert!(missing_function(&nodes[0]).unwrap().contains(name) && nodes[0].status().ready);
+        assert_eq!(nodes[1..].iter().find_map(missing_function), None);
+        heal_all(&nodes);
+        until("the alarm ends", || missing_function(&nodes[0]).is_none()).await;
+    }
+}
+
+#[apply(simulated)]
+async fn a_lua_function_raises_an_alarm_in_a_cluster_without_daemons_until_the_policy_changes() {
+    let node = start("n1", &[]).await;
+    node.raw_table_with("carts", declared("lua(union@0)")).await.unwrap();
+    until("the alarm", || missing_function(&node).is_some()).await;
+    node.admin().alter("carts", declared("merge_only")).await.unwrap();
+    assert_eq!(missing_function(&node), None);
+}
+
+#[apply(simulated)]
+async fn a_backup_has_the_result_of_the_resolver() {
+    let nodes = beside_a_daemon().await;
+    let tables = open(&nodes, declared("resolve(union)")).await;
+    // No outcome is written while a member is down.
+    let absent = start("n4", &[&nodes[0]]).await;
+    until("all know n4", || nodes.iter().all(|node| node.other_nodes().len() == 3)).await;
+    drop(absent);
+    conflict(&nodes, &tables, 3, 1).await;
+    until("the sides have merged", || tables[1].get(&2) == Ok(Some(3))).await;
+
+    let other = start("n5", &[]).await;
+    let report = restored(&other, &file(&nodes[1], Some("carts")).await, false).await.remove(0);
+    assert!(report.missing_function.unwrap().contains("resolve(union)") && !report.lacks_lua_text);
+    until("the alarm", || missing_function(&other).is_some()).await;
+    let carts = open(std::slice::from_ref(&other), declared("resolve(union)")).await;
+    assert_eq!(carts[0].get(&2), Ok(Some(3)));
+    until("the alarm ends", || missing_function(&other).is_none()).await;
 }

@@ -274,6 +274,7 @@ fn on_frame(
         }
         Frame::Busy => excuse(engine, link),
         Frame::Memory { used, limit } => *link.counters.memory.lock() = Some((used, limit)),
+        Frame::Functions(tables) => link.functions.receive(tables),
         Frame::DumpAsk(ask) => link.dumps.on_ask(ask),
         Frame::DumpPart(part) => link.dumps.on_part(part),
         Frame::Message(Message::Ack { table, seq }) => {

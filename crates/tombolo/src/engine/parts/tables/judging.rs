@@ -49,7 +49,8 @@ fn decide(callbacks: &Callbacks, table: &RawTable, resolvable: &Resolvable, lead
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
     let judge = table.judge();
-    let is_early = judge.awaits_function() || resolvable.agree() && judge.lacks_function();
+    let is_on_its_way = judge.awaits_function() && !table.judging().is_function_missing();
+    let is_early = is_on_its_way || resolvable.agree() && judge.lacks_function();
     if is_early || judge.is_stuck(&resolvable.key) {
         return false;
     }

@@ -1,0 +1,251 @@
+//! Reads a capture as the keys of a Redis database, for an export.
+//!
+//! Redis lacks three things that a table can have, and an [`ExportReader`] translates each:
+//!
+//! - **Bags.** A bag stores each object as a record, and a capture yields records in no order. A
+//!   data file of Redis needs each key once, with all its members. So the reader first collects a
+//!   handle of every object, then sorts the handles, and yields each key as a set. A handle shares
+//!   its record with the table, so the reader needs 24 bytes for each object, whatever its size.
+//! - **Owners.** Suppose that a chat server has written `ada` with a lease. If the file had a plain
+//!   string, Ada would be online in Redis for ever. So the key expires at the end of the lease's
+//!   term. A set expires with its last member.
+//! - **Siblings.** The file gets the value that readers see.
+//!
+//! What the translation cannot express is counted in [`ExportLosses`]. The caller calls
+//! [`ExportReader::step`] until it returns false, and then reports these counts.
+
+use super::{Capture, Captured, Grain, Overrun, is_of_lease, lock};
+use crate::collections::Parts;
+use crate::kept::Kept;
+use crate::record::{Rare, Record};
+use crate::view::Shown;
+use std::ops::ControlFlow;
+use std::time::SystemTime;
+use tombolo_core::{ClientLease, EntryRef, LeaseId, Millis};
+use tombolo_data::encoding::composite;
+use tombolo_data::time::ClockOffset;
+use tombolo_data::{Objects, Value, stored};
+
+/// The value of an exported key.
+#[derive(Debug)]
+pub enum ExportedValue<'a> {
+    /// A string or a collection.
+    Value(Value<'a>),
+    /// The objects under one key of a bag. There is at least one.
+    Set(&'a [&'a [u8]]),
+}
+
+/// Counts of what the exported keys of a table do not express.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ExportLosses {
+    /// Records with concurrent values that the policy has not decided. Only the newest is exported.
+    pub undecided: u64,
+    /// Records that vanish with the node that owns them. They are exported without an expiry.
+    pub owned_by_nodes: u64,
+    /// Objects that have an expiry or a lease, in a set that never expires because of another one.
+    pub member_expiries: u64,
+}
+
+/// How long readers see a record if nobody writes or renews it. A longer lifespan is greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lifespan {
+    Until(Millis),
+    WhileOwnerIsUp,
+    Unlimited,
+}
+
+impl Lifespan {
+    fn deadline(self) -> Option<Millis> {
+        match self {
+            Lifespan::Until(deadline) => Some(deadline),
+            Lifespan::WhileOwnerIsUp | Lifespan::Unlimited => None,
+        }
+    }
+}
+
+/// A record as readers saw it at the moment of the capture.
+struct VisibleRecord {
+    record: Kept,
+    lifespan: Lifespan,
+}
+
+/// Yields the keys of a capture for an export; from [`Capture::into_export`].
+pub struct ExportReader {
+    capture: Capture,
+    /// The time of the table at the moment of the capture.
+    now: Millis,
+    offset: ClockOffset,
+    /// True if the table shows a record only while its lease or node lives.
+    hides: bool,
+    /// The form of the records, if the table is a bag.
+    bag: Option<Objects>,
+    /// The objects of a bag that were read and not yet exported.
+    ///
+    /// Invariant: once `is_sorted` is true, the objects are in descending order of their records'
+    /// keys. The objects of one key of the bag are then adjacent.
+    objects: Vec<VisibleRecord>,
+    is_sorted: bool,
+    losses: ExportLosses,
+}
+
+impl Capture {
+    /// Begins to read this capture for an export. `now` is the time of the table at the moment of
+    /// the capture, and `offset` is the offset of that time. Nothing must have been read yet.
+    pub fn into_export(self, now: Millis, offset: ClockOffset) -> ExportReader {
+        let bag = self.lens.objects();
+        let mut progress = lock(&self.progress);
+        debug_assert_eq!(progress.passed, 0, "an export reads all of its capture");
+        progress.reader_keeps_records = bag.is_some();
+        drop(progress);
+        ExportReader {
+            hides: self.lens.owners().is_some(),
+            capture: self,
+            now,
+            offset,
+            bag,
+            objects: Vec::new(),
+            is_sorted: false,
+            losses: ExportLosses::default(),
+        }
+    }
+}
+
+impl ExportReader {
+    /// Passes the next few keys to `see`, or none, each with its value and expiry. Returns false at
+    /// the end. One step of a bag sorts all its objects, so call this on a thread that may block.
+    ///
+    /// # Errors
+    ///
+    /// [`Overrun`] if writers have replaced more than the capture may keep in memory.
+    pub fn step(
+        &mut self,
+        mut see: impl FnMut(&[u8], ExportedValue<'_>, Option<SystemTime>),
+    ) -> Result<bool, Overrun> {
+        let Some(captured) = self.capture.next().transpose()? else {
+            return Ok(self.export_set(see));
+        };
+        if self.capture.grain == Grain::Keys {
+            // A table with collections has no bags, owners or undecided keys.
+            self.capture.show(captured, self.now, self.offset, |key, value| {
+                let expires = value.clone().expires();
+                see(key, ExportedValue::Value(value), expires);
+            });
+            return Ok(true);
+        }
+        for record in records_of(captured) {
+            let Some(visible) = self.visible(&record) else { continue };
+            if self.bag.is_some() {
+                self.objects.push(visible);
+                continue;
+            }
+            let entry = visible.record.entry();
+            let deadline = entry.expires.into_iter().chain(visible.lifespan.deadline()).min();
+            if deadline.is_none() && visible.lifespan == Lifespan::WhileOwnerIsUp {
+                self.losses.owned_by_nodes += 1;
+            }
+            let expires = deadline.map(|at| self.offset.shown(at));
+            stored::value(Some(entry), None, self.now, self.offset, |value| {
+                see(record.key(), ExportedValue::Value(value), expires);
+            });
+        }
+        Ok(true)
+    }
+
+    /// Returns what the keys that were exported so far do not express.
+    pub fn losses(&self) -> ExportLosses {
+        self.losses
+    }
+
+    /// Passes the next key of a bag to `see`, after all objects were read. Returns false if no key
+    /// is left.
+    fn export_set(
+        &mut self,
+        see: impl FnOnce(&[u8], ExportedValue<'_>, Option<SystemTime>),
+    ) -> bool {
+        if !std::mem::replace(&mut self.is_sorted, true) {
+            self.objects.sort_unstable_by(|one, other| other.record.key().cmp(one.record.key()));
+        }
+        let (Some(form), Some(last)) = (&self.bag, self.objects.last()) else { return false };
+        let Some((key, identity)) = composite::decode(last.record.key()) else {
+            // No reader of a bag finds such a record.
+            self.objects.pop();
+            return true;
+        };
+        let prefix = &last.record.key()[..last.record.key().len() - identity.len()];
+        let start = self.objects.partition_point(|object| !object.record.key().starts_with(prefix));
+        let objects = &self.objects[start..];
+        let members = objects.iter().rev().map(|VisibleRecord { record, .. }| {
+            form.object(&record.key()[prefix.len()..], record.entry().value.unwrap_or_default())
+        });
+        let lifespans = objects.iter().map(|object| object.lifespan);
+        let deadline = lifespans.clone().max().and_then(Lifespan::deadline);
+        if deadline.is_none() {
+            for lifespan in lifespans {
+                self.losses.member_expiries += u64::from(lifespan.deadline().is_some());
+                self.losses.owned_by_nodes += u64::from(lifespan == Lifespan::WhileOwnerIsUp);
+            }
+        }
+        let expires = deadline.map(|at| self.offset.shown(at));
+        see(&key, ExportedValue::Set(&members.collect::<Vec<_>>()), expires);
+        self.objects.truncate(start);
+        true
+    }
+
+    /// Returns what readers saw of a record, and counts the record if it is undecided.
+    fn visible(&mut self, record: &Record) -> Option<VisibleRecord> {
+        let key = record.key();
+        let now = self.now;
+        let look = self.capture.lens.look(|| now);
+        let shown = look.take(key, record).filter(|_| !is_of_lease(key))?;
+        let siblings = look.siblings(record);
+        let entries: Vec<EntryRef<'_>> = siblings.iter().map(Kept::entry).collect();
+        let is_shown = |entry: &&EntryRef<'_>| entry.value == shown.entry().value;
+        let function = self.capture.lens.function();
+        if !entries.iter().all(|entry| is_shown(&entry))
+            && function.is_some_and(|view| view.view(key, &entries) == Shown::Undecided)
+        {
+            self.losses.undecided += 1;
+        }
+        // Two leases may have added the same object, and it stays until both have ended. The result
+        // of a function is no copy of a sibling.
+        let of_copies = entries.iter().filter(is_shown).map(|entry| self.lifespan(entry)).max();
+        let lifespan = of_copies.or_else(|| entries.iter().map(|it| self.lifespan(it)).max())?;
+        // `shown` is a copy if the record has siblings. A sibling shares its memory with the table.
+        let shared = siblings.iter().find(|sibling| **sibling == shown).cloned();
+        Some(VisibleRecord { record: shared.unwrap_or(shown), lifespan })
+    }
+
+    fn lifespan(&self, entry: &EntryRef<'_>) -> Lifespan {
+        let lease = LeaseId::of_owner(entry.owner()).filter(|_| self.hides);
+        let term = lease.map(|lease| self.end_of_term(lease));
+        match entry.expires.into_iter().chain(term).min() {
+            Some(deadline) => Lifespan::Until(deadline),
+            None if self.hides => Lifespan::WhileOwnerIsUp,
+            None => Lifespan::Unlimited,
+        }
+    }
+
+    /// Returns the end of a lease's latest term. A lease that has ended since the capture began
+    /// counts as ending at that moment.
+    fn end_of_term(&self, lease: LeaseId) -> Millis {
+        let map = self.capture.records.map.pin();
+        let found = ClientLease::read(lease, &|key, see| {
+            map.get(key).iter().flat_map(|record| record.shown()).for_each(|it| see(it.entry()));
+        });
+        found.map_or(self.now, |lease| lease.until)
+    }
+}
+
+/// Returns the records in the content of a key. In a table without collections, a key may look like
+/// that of a collection's member. The store then packs it into a page, from which it is copied.
+fn records_of(captured: Captured) -> impl Iterator<Item = Record> {
+    let mut packed = Vec::new();
+    if let Some(stored) = &captured.collection {
+        stored.walk(Parts::All, None, |key, events| {
+            let siblings = events.iter().map(|event| Record::new(key, event.entry())).collect();
+            packed.push(Record::rare(key, Rare::Siblings(siblings)));
+            ControlFlow::Continue(())
+        });
+    }
+    captured.record.into_iter().chain(packed)
+}
