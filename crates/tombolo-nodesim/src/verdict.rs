@@ -179,6 +179,7 @@ listed! {
         NodeRemoved,
         NameReused,
         AbsenceJudged,
+        RenewedLeaseJudged,
         NodeForgotten,
         SiteCutOff,
         SitesParted,

@@ -17,7 +17,7 @@ pub const USAGE: &str = "\
 simulate [--seeds N] [--first SEED] [--every E] [--steps K] [--threads T] [--keep-going yes|no]
     plays N schedules (default 2000) from seed SEED (default: a random one) on, E seeds apart
     (default 1); stops at a violation unless told to keep going. The multiples of 4 have a
-    database, and 2, 18, 34 and so on have streams
+    database; 2, 18, 34 and so on have streams; 6, 38, 70 and so on have leases
 simulate --seed S [--steps K]
     plays one schedule and prints everything that happened in it
 Both take --only INVARIANT, such as NoLoss, to ignore violations of the other invariants.";

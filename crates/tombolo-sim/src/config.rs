@@ -95,6 +95,8 @@ pub struct Config {
     pub database: bool,
     /// Makes the keys of the database streams.
     pub streams: bool,
+    /// Makes the clients of the only table write with leases.
+    pub leases: bool,
     /// Keeps the cluster whole: messages are delayed and clocks differ, but nothing breaks.
     pub calm: bool,
     /// Enables shortages of the nodes' memory.
@@ -147,6 +149,7 @@ impl Config {
             separate_pieces: rng.clone().below(1_000).is_multiple_of(2),
             database: false,
             streams: false,
+            leases: false,
             calm: false,
             short_of_memory: false,
             sync_limit: Some(rng.clone().below(6_000) as u64).filter(|bytes| *bytes < 1_200),
@@ -210,11 +213,45 @@ impl Config {
         }
     }
 
+    /// Draws the parameters of a random schedule whose clients write with leases.
+    pub fn with_leases(rng: &mut Rng, steps: usize) -> Config {
+        let calm = rng.chance(25);
+        let faults = if calm { Config::scripted(0) } else { Config::of(rng, steps) };
+        let mut table = Declaration { owner_down: OwnerDown::Hide, ..some_declaration(rng) };
+        if table.check().is_err() {
+            table.policy = Policy::Newest;
+        }
+        if table.kind != Kind::Bag && rng.chance(20) {
+            table.consistency = Consistency::Ordered;
+        }
+        Config {
+            nodes: [2, 3, 3, 3, 4][rng.below(5)],
+            tables: vec![table],
+            steps,
+            forgetting: !calm && rng.chance(35),
+            altering: false,
+            serial: false,
+            twins: false,
+            disagree: false,
+            dropping: false,
+            // A node frees a lease this long after its term, which must fit into a partition.
+            max_drift: [10, 40][rng.below(2)],
+            waiting_bytes: Limits::default().waiting_bytes,
+            one_step_bytes: if calm { 1 << 20 } else { faults.one_step_bytes },
+            whole_at_end: calm || rng.chance(60),
+            leases: true,
+            calm,
+            short_of_memory: !calm && rng.chance(15),
+            sync_limit: None,
+            ..faults
+        }
+    }
+
     /// Spreads the nodes over sites, and makes most tables zonal.
     pub fn in_sites(mut self, rng: &mut Rng) -> Config {
         self.sites = 2 + rng.below(2);
         self.nodes = self.nodes.max(self.sites + rng.below(3));
-        self.rescoping = !self.calm && rng.chance(25);
+        self.rescoping = !self.calm && !self.leases && rng.chance(25);
         self.proxied = self.snapshots && rng.clone().chance(70);
         for table in &mut self.tables {
             let zonal = Declaration { consistency: Consistency::Zonal, ..table.clone() };
@@ -283,6 +320,7 @@ impl Config {
             shipped_walks: false,
             database: false,
             streams: false,
+            leases: false,
             calm: false,
             short_of_memory: false,
             sync_limit: None,
@@ -346,6 +384,8 @@ impl Config {
             feed_bytes: if self.keys.is_multiple_of(2) { 500 } else { 1 << 16 },
             step: 1,
             waiting_bytes: self.waiting_bytes,
+            // Some partitions are shorter, and some are longer.
+            forgotten_wait: 300,
             reclaimed_rounds: 30,
             one_step_bytes: self.one_step_bytes,
         }

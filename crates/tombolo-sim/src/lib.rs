@@ -30,6 +30,7 @@ mod fault;
 pub mod invariant;
 mod judge;
 mod leading;
+mod leases;
 mod links;
 mod listed;
 mod mishaps;

@@ -9,6 +9,9 @@ use crate::world::{Counts, World};
 /// The remainders of the seeds that have sites, after a division by 13.
 const IN_SITES: [u64; 3] = [0, 5, 8];
 
+/// The remainders of the seeds that have leases, after a division by 32.
+const WITH_LEASES: [u64; 2] = [6, 10];
+
 /// A schedule that violated an invariant.
 #[derive(Debug)]
 pub struct Failure {
@@ -30,7 +33,7 @@ pub struct Outcome {
 }
 
 /// Plays the schedule of a seed. A panic counts as a violation. Every fourth seed has a database,
-/// and every sixteenth a database of streams. Three of thirteen have sites.
+/// every sixteenth a database of streams, and two of 32 have leases. Three of thirteen have sites.
 pub fn run_seed(seed: u64, steps: usize, traced: bool) -> Outcome {
     run_filtered(seed, steps, traced, InvariantFilter::default())
 }
@@ -46,6 +49,7 @@ pub(crate) fn run_filtered(
     let draw = match seed % 16 {
         0 | 4 | 8 | 12 => Config::with_database,
         2 => Config::with_streams,
+        _ if WITH_LEASES.contains(&(seed % 32)) => Config::with_leases,
         _ => Config::of,
     };
     let config = draw(&mut rng, steps);

@@ -16,13 +16,13 @@ impl World {
     /// Starts the nodes, and plays the random steps.
     pub fn play(&mut self) -> Checked {
         self.set_up();
-        if self.config.database {
+        if self.config.database || self.config.leases {
             self.warm_up()?;
         }
-        for _ in 0..self.config.steps {
-            self.step();
-            self.settle_step()?;
+        if self.config.leases {
+            return self.play_leases();
         }
+        self.random_steps(self.config.steps)?;
         // The state of a table that is altered or dropped depends on more than its snapshots.
         let Config { snapshots, altering, disagree, dropping, .. } = self.config;
         let is_plain = !(altering || disagree || dropping || self.config.rescoping);
@@ -34,6 +34,14 @@ impl World {
             return self.heal_at_the_limit();
         }
         if snapshots && is_plain && self.rng.chance(50) { self.black_out() } else { Ok(()) }
+    }
+
+    /// Plays `count` random steps, and checks the invariants after each.
+    pub(crate) fn random_steps(&mut self, count: usize) -> Checked {
+        (0..count).try_for_each(|_| {
+            self.step();
+            self.settle_step()
+        })
     }
 
     /// Ends a step: stops the processes that have to stop, and checks the invariants.
@@ -52,6 +60,10 @@ impl World {
         self.watch_some();
         let filter = self.filter;
         filter.apply(self.found.take().map_or(Ok(()), Err))?;
+        if self.config.leases {
+            self.observe_leases();
+            self.check_leases()?;
+        }
         check(self)?;
         if self.config.database { filter.apply(self.check_database()) } else { Ok(()) }
     }
@@ -82,7 +94,8 @@ impl World {
                 self.fault(Fault::ClockDrift, &[slot]);
             }
             // Two nodes always start, because one alone would test nothing.
-            if slot < 2 || self.config.is_crowd() || self.config.calm || self.rng.chance(60) {
+            let starts_all = self.config.is_crowd() || self.config.calm || self.config.leases;
+            if slot < 2 || starts_all || self.rng.chance(60) {
                 self.bring_up(slot);
             }
         }
@@ -162,6 +175,7 @@ impl World {
         match self.rng.below(1000) {
             0..190 if self.config.streams => self.some_stream_step(process),
             0..190 if self.config.database => self.some_client(process),
+            0..190 if self.config.leases => self.some_lease_client(process),
             0..90 if self.config.serial => self.some_request(process),
             0..190 => self.some_write(process),
             190..570 => self.some_delivery(),

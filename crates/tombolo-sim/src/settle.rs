@@ -78,7 +78,10 @@ impl World {
             if round % PATIENCE == 0 {
                 self.decide_all();
             }
-            let is_quiet = self.now > earliest && is_settled(self) && self.is_database_settled();
+            let is_quiet = self.now > earliest
+                && (!self.config.leases || self.settle_leases())
+                && is_settled(self)
+                && self.is_database_settled();
             quiet = if is_quiet { quiet + 1 } else { 0 };
             // Require two settled rounds: a single one may fall between two messages.
             if quiet == 2 {
@@ -91,6 +94,10 @@ impl World {
         self.procs.iter_mut().for_each(|process| process.checked.clear());
         self.dirty.extend(self.alive());
         check(self)?;
+        // These come first, because they name the cause of a difference between two nodes.
+        if self.config.leases {
+            self.check_leases_at_end()?;
+        }
         check_end(self)?;
         if self.config.database { self.check_database_at_end() } else { Ok(()) }
     }
@@ -99,7 +106,8 @@ impl World {
     fn ensure_database(&mut self) {
         let Some(first) = self.alive().first().copied() else { return };
         let has_none = |process: &usize| self.procs[*process].node.tables().ids().is_empty();
-        if self.config.database && self.alive().iter().all(has_none) {
+        let needs_table = self.config.database || self.config.leases;
+        if needs_table && self.alive().iter().all(has_none) {
             self.create(first, 0);
         }
     }
@@ -139,6 +147,9 @@ impl World {
     /// Lets ten milliseconds pass: every node gets a tick, and all frames in transit arrive.
     pub fn round(&mut self) -> Checked {
         self.now += 10;
+        if self.config.leases {
+            self.renew_due_leases();
+        }
         for process in self.alive() {
             self.tick(process, None);
             self.settle_step()?;

@@ -156,6 +156,14 @@ listed! {
     RunsFolded,
     /// At the end, a group delivered an entry below one that it had delivered before.
     DeliveredLate,
+    /// A node got back a lease that it had freed.
+    LeaseRestored,
+    /// A node ended a lease, because one of the lease's records was lost.
+    IncompleteLeaseEnded,
+    /// A lease was granted and abandoned while a node was dead.
+    LeaseBesideDeadNode,
+    /// A node without clients returned, while the other nodes showed the records of leases.
+    IdleAbsenceWithLeases,
 }
 
 /// Number of times that each situation occurred, and number of schedules in which it did.

@@ -6,8 +6,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
-    Declaration, Dot, Epochs, Evict, Incarnation, Limits, Mark, MemoryUse, Millis, NewTable, OpRef,
-    OwnerDown, Stamp, Table, TableId, Tables, VersionVector,
+    Declaration, Dot, Epochs, Evict, Incarnation, LeaseId, Limits, Mark, MemoryUse, Millis,
+    NewTable, OpRef, OwnerDown, Stamp, Table, TableId, Tables, VersionVector,
 };
 use tombolo_data::{Keyspace, Outbox, Pressure, Rules, Writer};
 use tombolo_store::Reader;
@@ -39,7 +39,9 @@ impl DoneWrite {
     /// Returns the process that must own the record: the one that asked for the write. An
     /// outcome or an island's value repeats an earlier value, and the core chooses its owner.
     pub(crate) fn owner(&self) -> Incarnation {
-        match (self.asker, self.cause) {
+        // A grant or a term belongs to its lease, whoever writes it.
+        let keeper = self.mark.owner.filter(|owner| LeaseId::of_keeper(*owner).is_some());
+        match (keeper.or(self.asker), self.cause) {
             (Some(asker), _) => asker,
             (None, Cause::Client) => self.dot.origin,
             (None, _) => self.mark.owner.unwrap_or(self.dot.origin),

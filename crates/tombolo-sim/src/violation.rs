@@ -120,6 +120,12 @@ invariants! {
     DeliveryOrder = "a leader delivers in order, and once",
     EntriesCountOnce = "each entry counts once",
 
+    // Client leases. `IdleNodeChangesNothing` concerns them too.
+    RenewedLeaseSurvives = "a lease that is renewed in time keeps its records",
+    LeaseIsComplete = "a lease comes back with all its records",
+    RevokedStaysRevoked = "a revoked lease stays revoked",
+    EndedLeasesAreFreed = "ended leases are freed",
+
     // Any code.
     NoPanic = "no panic",
 

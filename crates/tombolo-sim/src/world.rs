@@ -5,6 +5,7 @@ use crate::config::Config;
 use crate::disk::Disks;
 use crate::fault::{Fault, FaultCounts};
 use crate::judge::Judge;
+use crate::leases::{LeaseClients, LeaseModel, lease_of};
 use crate::network::{Channel, Network};
 use crate::oracle::Oracle;
 use crate::process::Process;
@@ -109,6 +110,10 @@ pub struct World {
     pub requests: Requests,
     /// The clients of the database, if the schedule has one.
     pub(crate) clients: Clients,
+    /// The clients that write with leases, if the schedule has any.
+    pub(crate) lease_clients: LeaseClients,
+    /// Record of all leases.
+    pub(crate) leases: LeaseModel,
     /// The simulated watchers of all nodes.
     pub watchers: Vec<Watcher>,
     /// Separate random generator for the watchers, so that they do not change the schedule's random
@@ -148,6 +153,8 @@ impl World {
             resolver: None,
             requests: Requests::new(),
             clients: Clients { workload, of_streams, ..Clients::default() },
+            lease_clients: LeaseClients::default(),
+            leases: LeaseModel::default(),
             watchers: Vec::new(),
             // Draw the seed from a clone, so that `rng` itself does not advance.
             watch_rng: Rng::new(rng.clone().bits()),
@@ -209,6 +216,16 @@ impl World {
         let me = self.by_incarnation[&incarnation];
         // Processes are numbered in the order in which they start.
         self.procs[me + 1..].iter().any(|other| other.slot == self.procs[me].slot)
+    }
+
+    /// Returns true if a table that hides may have removed the records of `owner`. The owner is a
+    /// superseded process, a process that was down while memory was short, or a lease that was
+    /// revoked or hidden on some node.
+    pub(crate) fn may_have_ended(&self, owner: Incarnation) -> bool {
+        match lease_of(owner) {
+            Some(lease) => self.leases.may_be_freed(lease),
+            None => self.is_superseded(owner) || self.leases.down_under_pressure.contains(&owner),
+        }
     }
 
     /// Returns the peers to which the ops of a table are sent.

@@ -215,6 +215,9 @@ impl World {
         if let Err(violation) = check_write(self, process, done.table, &op) {
             self.found.get_or_insert(violation);
         }
+        if self.config.leases {
+            self.leases.note(&op);
+        }
         let is_marker = self.config.database && Subject::of(&op.key).aspect == Aspect::Cleared;
         let log = self.oracle.logs.entry(done.table).or_default();
         log.add(op);

@@ -274,6 +274,12 @@ fn a_response_names_a_member_that_was_reclaimed_only_for_a_while() {
     passes(15_209_223_201_128);
 }
 
+/// A node gets a grant while it lags behind, and renews that lease after its link has broken.
+#[test]
+fn a_member_that_confirms_no_writes_may_know_a_new_lease() {
+    passes(2_822);
+}
+
 /// One site deletes the count of a second, whose increments have not reached the third.
 #[test]
 fn a_reset_stays_until_every_member_has_the_increments_that_it_cancels() {

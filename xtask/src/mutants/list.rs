@@ -38,6 +38,7 @@ pub(super) const RULES: Simulator = Simulator {
     seed_series: &[
         ("databases", SeedSeries { first: 4, step: 4 }),
         ("streams", SeedSeries { first: 2, step: 16 }),
+        ("leases", SeedSeries { first: 6, step: 32 }),
         ("sites", SeedSeries { first: 13, step: 13 }),
     ],
     oracle_enum: ("crates/tombolo-sim/src/violation.rs", "invariants! {"),

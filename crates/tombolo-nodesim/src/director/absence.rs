@@ -1,5 +1,5 @@
 //! The long absence of a node, from a table that none of its clients writes to. Its return must
-//! change nothing.
+//! change nothing. [`absence_leases`](super::absence_leases) adds a table with client leases.
 
 use super::faults::end;
 use super::{Director, seconds};
@@ -112,6 +112,7 @@ impl Director {
         let table = format!("away{}", chance::any() >> 32);
         let keys: Vec<_> = (0..3 * TYPES.len()).map(Key::draw).chain([Key::with_field()]).collect();
         // The idle node may be the writer of what it is about to let expire.
+        let mut leases = self.create_leases(one_of([idle, busy]), busy).await?;
         self.fill(one_of([idle, busy]), &table, &keys).await?;
         let mut client = self.client_of(busy, &table).await?;
         sleep(chance::millis(0..one_of([100, 3_000]))).await;
@@ -123,13 +124,16 @@ impl Director {
                 let _ = key.send(&mut client, line).await;
             }
         }
+        leases.change(self, busy).await;
         sleep(seconds(LIFE + one_of([5, 30, 30, 140]))).await;
+        leases.check_freeing(self, busy).await?;
         let mut expected = Vec::new();
         for key in &keys {
             expected.push(key.look(&mut client).await?);
         }
         // A node that starts alone and without a disk cannot know which numbers are strict.
         if busy.has_disk && percent(40) && (idle.has_disk || idle.runs()) {
+            leases.abandon();
             self.let_start_first(others).await;
         }
         self.mend_all().await;
@@ -148,6 +152,7 @@ impl Director {
             }
         }
         see(Sight::AbsenceJudged);
+        leases.judge(self).await?;
         client.ask(&format!("TOMBOLO DROP {table}")).await.map(drop).or(Ok(()))
     }
 

@@ -1,6 +1,7 @@
 //! The course of a run: a cluster is founded, suffers faults, is mended, and is judged.
 
 mod absence;
+mod absence_leases;
 mod availability;
 mod detection;
 mod faults;

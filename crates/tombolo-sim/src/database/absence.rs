@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Cuts a process off, and may stop it. Its node can start again, and is then alone.
-    fn send_away(&mut self, idle: usize) {
+    pub(crate) fn send_away(&mut self, idle: usize) {
         let slot = self.procs[idle].slot;
         if self.rng.chance(50) {
             return self.isolate(idle);
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Makes every process forget the members that it knows to be down.
-    fn forget_all_absent(&mut self) {
+    pub(crate) fn forget_all_absent(&mut self) {
         for process in self.alive() {
             (0..self.config.nodes).for_each(|slot| _ = self.forget(process, slot));
         }
@@ -105,7 +105,7 @@ impl World {
         self.settle_step()
     }
 
-    fn rounds(&mut self, count: usize) -> Checked {
+    pub(crate) fn rounds(&mut self, count: usize) -> Checked {
         (0..count).try_for_each(|_| self.round())
     }
 

@@ -95,7 +95,7 @@ impl World {
     }
 
     /// Returns a violation on a process.
-    pub(super) fn broken(&self, process: usize, rule: Invariant, text: String) -> Violation {
+    pub(crate) fn broken(&self, process: usize, rule: Invariant, text: String) -> Violation {
         let slot = self.procs[process].slot;
         Violation { invariant: rule, slots: vec![slot], text: format!("n{slot}: {text}") }
     }

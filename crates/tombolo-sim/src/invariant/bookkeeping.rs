@@ -1,15 +1,16 @@
 //! The counters that the core keeps beside its store agree with a walk over the store: `len`, the
-//! tombstones, the live dots, the checksums and the fingerprint.
+//! tombstones, the live dots, the checksums, the fingerprint and the index of leases.
 //!
 //! Also checked: a key has one event in a table that was always last-writer-wins (rule 7);
 //! `removed_ahead` holds no dot that `seen` covers; every entry is what its origin wrote, or the
 //! tombstone of an expired value.
 
+use super::hide::has_hidden_owner;
 use super::{Checked, View};
 use crate::tables::SimTable;
 use crate::violation::Invariant;
 use std::collections::BTreeMap;
-use tombolo_core::{Dot, DotSet, Entry, Incarnation, fingerprint_of};
+use tombolo_core::{Dot, DotSet, Entry, Incarnation, LeaseId, fingerprint_of};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let found = view.process.look(view.table, |table| compare(view, table));
@@ -34,11 +35,17 @@ fn compare(view: &View<'_>, table: &SimTable) -> Option<String> {
         }
     }
     let up = view.process.node.liveness().up();
-    let is_hidden = |entry: &Entry| !up.contains(&entry.as_ref().owner());
+    // The grants and terms of leases are never shown, and do not count as hidden records.
+    let is_hidden = |entry: &Entry| {
+        LeaseId::of_keeper(entry.as_ref().owner()).is_none() && has_hidden_owner(table, &up, entry)
+    };
     let hides = view.process.node.tables().hides(view.table);
     let hidden = view.entries.iter().filter(|(_, entry)| hides && is_hidden(entry)).count() as u64;
     if table.hidden() != hidden {
         return Some(format!("hidden records: {}, but {hidden}", table.hidden()));
+    }
+    if let Err(difference) = table.check_leases() {
+        return Some(format!("the index of leases: {difference}"));
     }
     let tombstones = view.entries.len() - values;
     let siblings = keys.values().filter(|values| **values > 1).count();

@@ -2,15 +2,18 @@
 //! back. Once a newer incarnation of the owner is known, its records are removed for good.
 //!
 //! In a table declared `owner_down=hide`, a record is visible if and only if the node believes its
-//! owner to be up. So broken links alone never hide a record.
+//! owner to be up. So broken links alone never hide a record. `leases/checks.rs` checks the
+//! visibility of records that belong to a lease.
 
 use super::{Checked, View};
+use crate::leases::lease_of;
 use crate::process::Process;
+use crate::tables::SimTable;
 use crate::violation::Invariant;
 use crate::world::World;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::Store;
-use tombolo_core::{Dot, TableId};
+use tombolo_core::{Dot, Entry, Incarnation, TableId};
 
 pub(super) fn check(view: &View<'_>) -> Checked {
     let tables = view.process.node.tables();
@@ -30,7 +33,7 @@ pub(super) fn check(view: &View<'_>) -> Checked {
         }
         // Only the member list decides which owners are up; a broken link alone does not.
         let wanted = !hides || up.contains(&owner);
-        if seen != Some(wanted) {
+        if seen != Some(wanted) && lease_of(owner).is_none() {
             let how = if wanted { "up, and it is hidden" } else { "down, and it is seen" };
             let text = format!("the owner of {:?} of {key:?} is {how}", entry.dot);
             return Err(view.violation(Invariant::HiddenWhileDown, text));
@@ -82,8 +85,24 @@ pub fn is_hidden(process: &Process, table: TableId, key: &[u8], dot: Dot) -> boo
     let mut hidden = false;
     tables.look(table, |t| {
         t.store().entries(key, &mut |entry| {
-            hidden |= entry.dot == dot && !up.contains(&entry.owner());
+            hidden |= entry.dot == dot && has_hidden_owner(t, &up, &entry.to_entry());
         });
     });
     hidden
+}
+
+/// Returns true if a table that hides does not show the owner of `entry`. `up` has the processes
+/// that are up. A lease is hidden by the first garbage collection after its term, so only the table
+/// knows the moment.
+pub(super) fn has_hidden_owner(
+    table: &SimTable,
+    up: &BTreeSet<Incarnation>,
+    entry: &Entry,
+) -> bool {
+    let owner = entry.as_ref().owner();
+    if lease_of(owner).is_some() {
+        table.owner_of_copy(entry).is_none()
+    } else {
+        !up.contains(&owner)
+    }
 }

@@ -149,7 +149,7 @@ fn check_records(world: &mut World, process: usize, table: TableId) -> Checked {
     if !world.config.forgetting {
         world.filter.apply(newest_wins::check(world, &view))?;
     }
-    let lives = dead_for_ever::check(&view)?;
+    let lives = dead_for_ever::check(world, &view)?;
     let banished = hide::banished(&view, &lives);
     if banished {
         world.sight(Sight::Banished);

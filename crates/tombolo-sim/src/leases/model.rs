@@ -1,0 +1,207 @@
+//! The simulator's own record of each lease: its writes, and its history on each process.
+//!
+//! The model reads the log of ops and the reference store. It never asks the core whether a lease
+//! is live. A lease consists of a *grant*, which is written once, a *term*, which each renewal
+//! writes again, and the *records* that its client has written with it.
+
+use crate::oracle::{Cause, Op};
+use crate::process::Process;
+use crate::sight::Sight;
+use crate::world::World;
+use std::collections::{BTreeMap, BTreeSet};
+use tombolo_core::{Dot, Incarnation, LeaseId, Millis, TableId};
+use tombolo_data::Pressure;
+
+/// All leases of a schedule.
+#[derive(Default)]
+pub(crate) struct LeaseModel {
+    pub(super) leases: BTreeMap<LeaseId, LeaseHistory>,
+    /// The ops that nodes have made without a client, and that have not been checked yet.
+    pub(super) unchecked: Vec<Op>,
+    /// The processes that a node under memory pressure has believed to be down. That node may have
+    /// reclaimed their records, like those of a lease that has timed out.
+    pub(crate) down_under_pressure: BTreeSet<Incarnation>,
+    /// For each process, the number of its store's changes when its entries were last read.
+    read_at: BTreeMap<usize, u64>,
+}
+
+/// The history of one lease.
+#[derive(Default)]
+pub(super) struct LeaseHistory {
+    /// The deletes of the grant and the term.
+    pub(super) revocations: Vec<Dot>,
+    /// True once any process has had an entry of the lease without a grant or a running term.
+    pub(super) was_hidden: bool,
+    /// The records that one process has freed while another process had the grant, but had never
+    /// stored the record. The second process can give the lease back only without these records.
+    pub(super) missed: BTreeSet<Dot>,
+    /// The records that any process has stored and removed.
+    removed: BTreeSet<Dot>,
+    /// The state on each process that has ever had an entry of the lease.
+    pub(super) copies: BTreeMap<usize, LeaseCopy>,
+}
+
+/// A lease on one process.
+#[derive(Default)]
+pub(super) struct LeaseCopy {
+    pub(super) stored: StoredEntries,
+    /// All records that the process has ever stored.
+    pub(super) had: BTreeSet<Dot>,
+    /// The records that the process has ever stored together with the grant.
+    pub(super) had_with_grant: BTreeSet<Dot>,
+    /// True if the process has ever stored the grant.
+    pub(super) had_grant: bool,
+    /// The end of the latest term that the process has ever stored.
+    latest_term: Millis,
+    /// True from the moment at which the process has the grant and a running term, until
+    /// `latest_term` passes. The loss of an entry does not clear the flag.
+    pub(super) is_renewed: bool,
+    /// True once the process has seen `latest_term` pass.
+    pub(super) has_timed_out: bool,
+}
+
+/// The entries of a lease that a process stores now.
+#[derive(Default, PartialEq, Debug)]
+pub(super) struct StoredEntries {
+    pub(super) has_grant: bool,
+    /// The end of the latest stored term.
+    pub(super) term: Option<Millis>,
+    pub(super) records: BTreeSet<Dot>,
+}
+
+impl StoredEntries {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == StoredEntries::default()
+    }
+
+    /// Returns true if readers must see the records at `time`.
+    pub(super) fn is_live(&self, time: Millis) -> bool {
+        self.has_grant && self.term.is_some_and(|end| time < end)
+    }
+}
+
+/// Returns the lease whose record, grant or term belongs to `owner`. `None` for a process.
+pub(crate) fn lease_of(owner: Incarnation) -> Option<LeaseId> {
+    LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner))
+}
+
+impl LeaseModel {
+    /// Records an op at the moment at which it is made.
+    pub(crate) fn note(&mut self, op: &Op) {
+        if let Some(id) = lease_of(op.owner) {
+            self.leases.entry(id).or_default();
+        }
+        let revoked = self.leases.iter_mut().find(|(id, _)| is_key_of(**id, &op.key));
+        if let Some((_, lease)) = revoked.filter(|_| op.value.is_none()) {
+            lease.revocations.push(op.dot);
+        }
+        if op.cause == Cause::Upkeep || op.cause != Cause::Client && is_grant_or_term(&op.key) {
+            self.unchecked.push(op.clone());
+        }
+    }
+
+    /// Returns true if some process may have freed entries of the lease.
+    pub(crate) fn may_be_freed(&self, id: LeaseId) -> bool {
+        self.leases.get(&id).is_some_and(|it| it.was_hidden || !it.revocations.is_empty())
+    }
+}
+
+/// Returns true if `key` is that of the grant or the term of the lease `id`.
+pub(super) fn is_key_of(id: LeaseId, key: &[u8]) -> bool {
+    id.records().iter().any(|record| record == key)
+}
+
+pub(super) fn is_grant_or_term(key: &[u8]) -> bool {
+    key.starts_with(&LeaseId::RECORDS)
+}
+
+impl World {
+    /// Brings the model up to date with all running processes. Call this after every step, because
+    /// a term ends without a change of the process.
+    pub(crate) fn observe_leases(&mut self) {
+        let table = self.lease_table();
+        let alive = self.alive();
+        let mut has_changed = false;
+        for process in alive.iter().copied() {
+            let me = &self.procs[process];
+            let state = me.look(table, |t| (t.store().changes, t.last_stamp().millis()));
+            let Some((changes, stamp)) = state else { continue };
+            // A transaction runs at the time of its HLC timestamp, which may be ahead of the clock.
+            let time = me.node.tables().wall().max(stamp);
+            if me.node.tables().pressure.get() > Pressure::None {
+                let up = me.node.liveness().up();
+                let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
+                self.leases.down_under_pressure.extend(down);
+            }
+            if self.leases.read_at.insert(process, changes) != Some(changes) {
+                has_changed = true;
+                self.read_leases(process);
+            }
+            for lease in self.leases.leases.values_mut() {
+                lease.advance(process, time);
+            }
+        }
+        if has_changed {
+            self.leases.leases.values_mut().for_each(|lease| lease.note_missed(&alive));
+        }
+    }
+
+    fn read_leases(&mut self, process: usize) {
+        let mut found = stored_entries(&self.procs[process], self.lease_table());
+        for (id, lease) in &mut self.leases.leases {
+            let stored = found.remove(id).unwrap_or_default();
+            if stored.is_empty() && !lease.copies.contains_key(&process) {
+                continue;
+            }
+            let copy = lease.copies.entry(process).or_default();
+            if copy.had_grant && !copy.stored.has_grant && stored.has_grant {
+                self.counts.sights.count(Sight::LeaseRestored);
+            }
+            lease.removed.extend(copy.stored.records.difference(&stored.records));
+            copy.had.extend(&stored.records);
+            copy.had_with_grant.extend(stored.records.iter().filter(|_| stored.has_grant));
+            copy.had_grant |= stored.has_grant;
+            copy.latest_term = copy.latest_term.max(stored.term.unwrap_or_default());
+            copy.stored = stored;
+        }
+    }
+}
+
+impl LeaseHistory {
+    /// Notes whether the lease is live on `process` at `time`.
+    fn advance(&mut self, process: usize, time: Millis) {
+        let Some(copy) = self.copies.get_mut(&process) else { return };
+        let is_live = copy.stored.is_live(time);
+        let is_over = copy.latest_term <= time;
+        copy.has_timed_out |= is_over && copy.latest_term > Millis(0);
+        copy.is_renewed = is_live || copy.is_renewed && !is_over;
+        self.was_hidden |= !is_live;
+    }
+
+    fn note_missed(&mut self, alive: &[usize]) {
+        let copies = alive.iter().filter_map(|process| self.copies.get(process));
+        for copy in copies.filter(|copy| copy.stored.has_grant) {
+            self.missed.extend(self.removed.difference(&copy.had));
+        }
+    }
+}
+
+fn stored_entries(process: &Process, table: TableId) -> BTreeMap<LeaseId, StoredEntries> {
+    let mut found: BTreeMap<LeaseId, StoredEntries> = BTreeMap::new();
+    process.look(table, |t| {
+        t.store().each(&mut |key, entry| {
+            let (Some(id), Some(value)) = (lease_of(entry.owner()), entry.value) else { return };
+            let stored = found.entry(id).or_default();
+            let [grant, term] = id.records();
+            if key == grant {
+                stored.has_grant = true;
+            } else if key == term {
+                let end = u64::from_be_bytes(value.try_into().expect("a term is a time"));
+                stored.term = stored.term.max(Some(Millis(end)));
+            } else {
+                stored.records.insert(entry.dot);
+            }
+        });
+    });
+    found
+}
