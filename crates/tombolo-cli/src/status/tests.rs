@@ -47,6 +47,10 @@ fn view() -> Status {
         }],
         tables: vec![TableStatus {
             name: "default".into(),
+            declaration: tombolo::Declaration {
+                policy: tombolo::Policy::LastWriterWins,
+                ..Default::default()
+            },
             records: 1_002_003,
             bytes: 90 << 20,
             tombstones: 4,

@@ -400,6 +400,7 @@ fn a_restore_leaves_no_client_with_another_table_as_the_same_database() {
     assert!(code == 1 && said.contains("n3 is away"), "{said}");
     wait_until("n3 is forgotten", || run(&one, &["forget", "n3"]).0 == 0);
     assert_eq!(run(&one, &["restore", path]).0, 0);
-    wait_until("the early client is disconnected", || early.call(&["GET", "id"]).is_err());
+    // Nobody has written to `db7`, so the early client follows its number to the restored table.
+    assert_eq!(early.call(&["GET", "id"]).unwrap(), Reply::Bulk(Some("100".into())));
     assert_eq!(select().call(&["INCR", "id"]).unwrap(), Reply::Integer(101));
 }
