@@ -133,6 +133,25 @@ fn records_written_on_one_side_survive_renewals_on_the_other() {
 }
 
 #[apply(simulated)]
+fn a_client_that_changes_sides_keeps_its_records_although_the_sides_forget_each_other() {
+    for seconds_before_forgetting in [7, FREED_AFTER] {
+        let fleet = cluster("");
+        let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+        let id = grant_and(&mut near, "set shared 1");
+        renew(&mut near, &id, 5);
+        fleet.isolate("n3");
+        near.ask(&format!("tombolo with {id} set near 2"), "+OK|");
+        renew(&mut far, &id, seconds_before_forgetting);
+        forget(&fleet["n3"], "n1 n2");
+        ["n1", "n2"].iter().for_each(|name| forget(&fleet[*name], "n3"));
+        renew(&mut far, &id, 90);
+        assert_eq!(["n1", "n2"].map(|name| status(&fleet[name]).records), [1, 1]);
+        heal_while_renewing(&fleet, &mut far, &id);
+        all_reply(&fleet, "mget shared near", json!(["1", "2"]));
+    }
+}
+
+#[apply(simulated)]
 fn a_lease_that_lost_a_record_ends_everywhere() {
     for is_forgotten in [true, false] {
         let fleet = cluster("");
@@ -142,10 +161,11 @@ fn a_lease_that_lost_a_record_ends_everywhere() {
         fleet.isolate("n3");
         far.ask(&format!("tombolo with {id} set far 2"), "+OK|");
         renew(&mut near, &id, FREED_AFTER);
-        match is_forgotten {
-            true => forget(&fleet["n3"], "n1 n2"),
-            false => fleet["n3"].node.set_max_memory(Some(1)),
+        if is_forgotten {
+            forget(&fleet["n3"], "n1 n2");
+            renew(&mut near, &id, 2);
         }
+        fleet["n3"].node.set_max_memory(Some(1));
         renew(&mut near, &id, 5);
         assert_eq!(status(&fleet["n3"]).records, 0);
         fleet["n3"].node.set_max_memory(None);
@@ -175,18 +195,22 @@ fn a_lease_that_both_sides_freed_stays_ended() {
 fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     let mut fleet = cluster("");
     let mut client = fleet.database("n1", 4);
-    let id = grant_and(&mut client, "mset a 1 b 2");
-    renew(&mut client, &id, 3);
-    fleet.isolate("n3");
+    let id = client.call("tombolo lease grant 200000").as_str().unwrap().to_owned();
+    client.ask(&format!("tombolo with {id} mset a 1 b 2"), "+OK|");
+    all_store(&fleet, 4);
     fleet.stop("n3");
-    renew(&mut client, &id, FREED_AFTER);
+    sleep(Duration::from_secs(190));
+    client.ask(&format!("tombolo lease renew {id}"), ":200000|");
+    fleet.stop("n1 n2");
+    sleep(Duration::from_secs(FREED_AFTER));
     fleet.begin_after = Some(Duration::from_secs(2));
     fleet.start("n3");
-    ["n1", "n2"].into_iter().for_each(|name| _ = fleet["n3"].node.admin().cut(name));
-    renew(&mut client, &id, 3 * FREED_AFTER);
-    assert!(fleet["n3"].node.status().ready && fleet["n3"].node.status().links.is_empty());
+    fleet.database("n3", 4).refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
+    // Reclaimed dots that no absent node may have are dropped after a minute.
+    sleep(Duration::from_secs(90));
     assert_eq!(status(&fleet["n3"]).records, 0);
-    heal_while_renewing(&fleet, &mut client, &id);
+    fleet.start("n1 n2");
+    fleet.until_whole();
     all_reply(&fleet, "mget a b", json!(["1", "2"]));
 }
 

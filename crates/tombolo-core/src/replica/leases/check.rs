@@ -1,6 +1,6 @@
 //! Compares the index of leases with the records, for tests and simulators.
 
-use super::{LeasePhase, lease_of};
+use super::index::{LeasePhase, lease_of};
 use crate::client_lease::LeaseId;
 use crate::replica::Replica;
 use crate::store::Store;
@@ -58,6 +58,8 @@ impl<S: Store> Replica<S> {
         let index = &self.owners.leases;
         let queued = index.leases.iter().map(|(id, it)| (it.phase, it.order, *id));
         compare("queues", &index.queues, &queued.collect())?;
+        let waiting = index.leases.values().filter(|it| it.phase == LeasePhase::Waiting);
+        compare("waiting values", index.waiting_values, waiting.map(|it| it.records).sum())?;
         let mut by_user = BTreeSet::new();
         for (&id, state) in &index.leases {
             compare("grant and term", (state.granted, state.until), self.read_lease(id))?;

@@ -12,85 +12,37 @@
 //! 3. **Records that only this side has wait.** An unstable record waits for a grace period, in
 //!    case a partition is not noticed yet. After that it waits only if the lease is *exposed*: it
 //!    was granted before the last contact with a member that is absent. Memory pressure ends both
-//!    waits.
+//!    waits. A forgotten member is awaited too, but for a limited time and number of records.
 //! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/join.rs`.
 //! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was short
-//!    or the member was forgotten, the process that wrote the record notes its dot. If the lease
+//!    or a limit was reached, the process that wrote the record notes its dot. If the lease
 //!    returns without that record, the process revokes the lease. The client gets `NOLEASE`, and
 //!    writes its records again.
 //!
 //! Invariant: a replica reclaims no entry of a lease while it has the lease's grant.
 
-use super::{LeasePhase, LeaseState};
+use super::index::{LeasePhase, LeaseState};
+use super::progress::ForgottenMember;
 use crate::client_lease::LeaseId;
-use crate::clock::{Dot, DotSet, VersionVector};
+use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
 use crate::replica::Replica;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 /// Number of leases that may have a note of reclaimed records. A note takes about 128 bytes.
 const MAX_NOTES: usize = 16_384;
+
+/// Number of waiting records beyond which none waits for a forgotten member.
+const MAX_WAITING_RECORDS: usize = 32_768;
 
 /// Milliseconds for which notes are kept after the last member has returned.
 const NOTE_RETENTION: u64 = 60_000;
 
 /// Entries of a lease, each as its key and its dot.
 pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
-
-/// A process that is no longer a member, but may be running on another side of a partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ForgottenMember {
-    /// The process knows no lease that was granted after this time.
-    pub since: Millis,
-    /// The process has the writes of this process up to this sequence number.
-    pub confirmed: u64,
-}
-
-/// The progress of reclaiming, and the members that it has to consider.
-#[derive(Default, Debug)]
-pub(super) struct LeaseReclaiming {
-    /// No absent member knows a lease that was granted after this time.
-    absent_since: Option<Millis>,
-    /// The stable writes. Empty if no member is absent.
-    stable: VersionVector,
-    /// Number of the changes of `absent_since` and `stable`. Each makes all waiting leases due.
-    generation: u64,
-    forgotten: Vec<ForgottenMember>,
-    /// The last time at which a member was absent or forgotten.
-    last_absence: Millis,
-    /// The lease whose records are being visited, and the next key.
-    pass: Option<(LeaseId, Box<[u8]>)>,
-    /// Number of the entries of leases that were reclaimed so far.
-    reclaims: u64,
-    /// The highest `last_reclaim` of the leases that the index has dropped.
-    pub(super) forgotten_reclaims: u64,
-    /// The writes of this process that were reclaimed although another side may lack them.
-    notes: BTreeMap<LeaseId, DotSet>,
-    /// The leases with a note that have become live again, with the times of their return.
-    returned: VecDeque<(Millis, LeaseId)>,
-    /// Number of the records that may be lost, and that were not counted as an overrun yet.
-    given_up: u64,
-}
-
-impl LeaseReclaiming {
-    pub(super) fn cancel_pass(&mut self, id: LeaseId) {
-        self.pass.take_if(|(visited, _)| *visited == id);
-    }
-
-    pub(super) fn note_return(&mut self, id: LeaseId, now: Millis) {
-        if self.notes.contains_key(&id) {
-            self.returned.push_back((now, id));
-        }
-    }
-
-    pub(super) fn has_notes(&self) -> bool {
-        !self.notes.is_empty()
-    }
-}
 
 impl LeaseState {
     /// Returns true if a node may know the lease whose last contact with this node was at `since`.
@@ -110,7 +62,10 @@ impl<S: Store> Replica<S> {
         forgotten: Vec<ForgottenMember>,
     ) {
         let reclaiming = &mut self.owners.leases.reclaiming;
-        if reclaiming.absent_since != absent_since || reclaiming.stable != stable {
+        if reclaiming.absent_since != absent_since
+            || reclaiming.stable != stable
+            || reclaiming.forgotten != forgotten
+        {
             reclaiming.generation += 1;
             reclaiming.pass = None;
         }
@@ -217,14 +172,34 @@ impl<S: Store> Replica<S> {
         found.is_some_and(|(state, since)| state.is_exposed(since))
     }
 
+    /// Returns true if the record `dot` of a lease has to wait for a forgotten member, unless
+    /// memory is short. That member no longer counts for stability.
+    pub fn waits_for_forgotten_member(&self, id: LeaseId, dot: Dot) -> bool {
+        self.owners.leases.waiting_values <= MAX_WAITING_RECORDS
+            && self.awaited_members(id).any(|member| !member.confirmed.covers(dot))
+    }
+
+    /// Returns the forgotten members that are still awaited, and may know the lease.
+    fn awaited_members(&self, id: LeaseId) -> impl Iterator<Item = &ForgottenMember> {
+        let index = &self.owners.leases;
+        let state = index.leases.get(&id);
+        let awaited = index.reclaiming.forgotten.iter().filter(|member| member.is_awaited);
+        awaited.filter(move |member| state.is_some_and(|it| it.is_exposed(member.since)))
+    }
+
     /// Notes that the pass over a lease continues at the key `next`, or is over.
     pub fn continue_lease_pass(&mut self, id: LeaseId, next: Option<Box<[u8]>>) {
-        let is_exposed = self.is_exposed(id);
+        let is_awaited = self.awaited_members(id).next().is_some();
+        let is_exposed = is_awaited || self.is_exposed(id);
         let index = &mut self.owners.leases;
         let is_left =
             |it: &&LeaseState| matches!(it.phase, LeasePhase::Freeing | LeasePhase::Waiting);
         let Some(state) = index.leases.get(&id).filter(is_left) else { return };
+        let exceeds_limit = state.phase == LeasePhase::Freeing
+            && index.waiting_values + state.records > MAX_WAITING_RECORDS;
         let (phase, order) = match is_exposed {
+            // The lease is due again at once, and that pass counts its records as waiting.
+            true if is_awaited && exceeds_limit => (LeasePhase::Waiting, 0),
             true => (LeasePhase::Waiting, index.reclaiming.generation),
             false => (LeasePhase::Freeing, state.grace_end.0),
         };
@@ -292,7 +267,8 @@ impl<S: Store> Replica<S> {
         }
         let absent_lacks = is_record && is_exposed && !reclaiming.stable.covers(dot);
         reclaiming.given_up += u64::from(absent_lacks);
-        let may_be_lost = absent_lacks || is_record && forgotten.any(|it| dot.seq > it.confirmed);
+        let may_be_lost =
+            absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
         if !may_be_lost || dot.origin != self.me {
             return;
         }

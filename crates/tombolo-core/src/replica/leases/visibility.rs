@@ -15,7 +15,7 @@
 //!
 //! [`VisibleOwners`]: crate::VisibleOwners
 
-use super::LeaseIndex;
+use super::index::LeaseIndex;
 use crate::client_lease::LeaseId;
 use crate::entry::EntryRef;
 use crate::id::Incarnation;
