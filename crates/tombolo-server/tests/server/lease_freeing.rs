@@ -87,6 +87,8 @@ fn an_idle_node_that_forgot_the_others_ends_no_lease() {
         let mut client = fleet.database("n1", 4);
         let id = grant_and(&mut client, write);
         all_store(&fleet, records);
+        // Meanwhile n3 learns that the others have the records, so it need not keep them.
+        renew(&mut client, &id, 5);
         fleet.isolate("n3");
         renew(&mut client, &id, FREED_AFTER);
         forget(&fleet["n3"], "n1 n2");
@@ -206,6 +208,9 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     fleet.begin_after = Some(Duration::from_secs(2));
     fleet.start("n3");
     fleet.database("n3", 4).refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
+    // A new process does not know what the absent members have, so the two records wait for them.
+    until("the grant and the term are freed", || status(&fleet["n3"]).records == 2);
+    forget(&fleet["n3"], "n1 n2");
     // Reclaimed dots that no absent node may have are dropped after a minute.
     sleep(Duration::from_secs(90));
     assert_eq!(status(&fleet["n3"]).records, 0);
