@@ -163,6 +163,7 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
     if view.tables.is_empty() {
         print_line("  nothing: the backup has no table to restore");
     }
+    view.warnings.iter().for_each(|warning| print_line(format!("warning: {warning}")));
     if view.users_kept {
         print_line("the users stay as they are; --table tombolo:users restores those of a backup");
     }

@@ -12,7 +12,9 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tokio::sync::watch;
 use tombolo::Node;
-use tombolo::backup::{BackupError, RestoreError, RestoreOptions, Restored};
+use tombolo::backup::{
+    BackupError, Restore, RestoreError, RestoreOptions, Restored, RestoredTable,
+};
 use tombolo_platform::task;
 use tombolo_redis::DATABASES;
 
@@ -22,7 +24,8 @@ use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
-use crate::databases::{NUMBERS, SETTINGS, USERS, table_name, usual_number};
+use crate::databases::{NUMBERS, SETTINGS, USERS, table_name, usual_name, usual_number};
+use crate::declare::TableSpec;
 use crate::operate::{self, OperationError};
 use crate::strict;
 
@@ -91,6 +94,7 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     }
     let may_replace_users = !dry_run && !users_kept && table.as_ref().is_none_or(|it| it == USERS);
     let mut is_replaced = false;
+    let is_of_all_tables = table.is_none();
     let options = RestoreOptions { only: table, spared, dry_run, exact, adopt_owned: adopt };
     let mut restore = state.node.restore(options);
     let advance = progress_of(&request);
@@ -120,13 +124,58 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     if !is_replaced {
         caller.follow_user()?;
     }
+    if is_of_all_tables {
+        let server = state.settings.activity.server();
+        let declared = server.as_ref().map_or(&[][..], |server| &server.settings.tables[..]);
+        spare_numbers(&state.node, declared, &mut restore);
+    }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
     let numbers = tables.iter().find(|it| it.name == NUMBERS);
     if numbers.is_some_and(|it| it.added + it.changed > 0) {
         check_numbers(&state.node, dry_run, overruled)?;
     }
-    Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept }))
+    // A dry run has not written the numbers of the backup.
+    let restored = tables.iter().filter(|_| !dry_run);
+    let warnings = restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
+    Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
+}
+
+/// Returns true if the backup has keys of a table that have not expired.
+fn has_keys(table: &RestoredTable) -> bool {
+    table.added + table.changed + table.same > 0
+}
+
+/// Keeps an exact restore from deleting the numbers for which the backup has no use. Call this
+/// after the last bytes of the backup.
+///
+/// Suppose that `codes ttl=5m index=5` was created after the backup. The restore empties that
+/// table. If it also deleted the number, the next client would create `db5`, whose keys never
+/// expire. So a table that the backup lacks, or that the configuration declares with its number,
+/// loses the number only if the backup has keys in that database.
+fn spare_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
+    for number in 1..DATABASES {
+        let owner = table_name(node, number);
+        let is_declared =
+            declared.iter().any(|it| it.name() == owner && it.number() == Some(number));
+        let is_needed = restore.report_of(&usual_name(number)).is_some_and(has_keys);
+        if !is_needed && (is_declared || restore.report_of(&owner).is_none()) {
+            restore.spare_key(NUMBERS, number.to_string().as_bytes());
+        }
+    }
+}
+
+/// Returns a warning if a table such as `db6` has got keys, but `SELECT 6` gives another table.
+fn warn_of_hidden_keys(node: &Node, table: &RestoredTable) -> Option<String> {
+    let name = &table.name;
+    let number = usual_number(name).filter(|_| has_keys(table))?;
+    let owner = table_name(node, number);
+    (owner != *name).then(|| {
+        format!(
+            "database {number} is the table {owner}, so its clients do not see the restored keys \
+             of {name}; read them after `SELECT {name}`"
+        )
+    })
 }
 
 /// Lists the restores that are under way.

@@ -58,6 +58,9 @@ pub struct RestoreView {
     pub down: Vec<String>,
     /// True if the cluster keeps its own users, whichever the backup has.
     pub users_kept: bool,
+    /// A text for each database whose keys are restored, but whose number belongs to another table.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// An item of `/api/v1/restores`: a restore or a dry run that is under way.

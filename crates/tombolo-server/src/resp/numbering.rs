@@ -163,7 +163,9 @@ impl Shared {
             let was = &details.table;
             let now = details.number.map(|number| (number, &names[usize::from(number)]));
             // The clients of a dropped table keep getting errors, instead of an empty database.
-            let is_given = |number: u8, is: &str| is != usual_name(number) || is_strict(is);
+            let is_given = |number: u8, is: &str| {
+                is != usual_name(number) || is_strict(is) || self.node.raw_table(was).is_some()
+            };
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
                 // A strict default table is dropped before its number is given away.

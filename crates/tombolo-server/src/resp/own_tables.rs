@@ -55,13 +55,21 @@ pub(super) async fn keep_saved(node: &Node, name: &str, changed: impl Fn()) -> O
     }
 }
 
+/// Longest time between two checks whether a table exists.
+const EXISTS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(500);
+
 /// Waits until a table exists. Returns `None` if the node ends first.
 async fn existing(node: &Node, name: &str) -> Option<RawTable> {
     let mut events = node.events();
     loop {
         match node.raw_table(name) {
             Some(table) => return Some(table),
-            None => drop(events.next().await?),
+            // No event tells of a table that a node without peers creates.
+            None => {
+                if let Ok(None) = tokio::time::timeout(EXISTS_INTERVAL, events.next()).await {
+                    return None;
+                }
+            }
         }
     }
 }

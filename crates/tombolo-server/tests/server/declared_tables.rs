@@ -1,13 +1,16 @@
 //! The tables of the configuration.
 
+use std::io::Read;
+
 use serde_json::{Value, json};
 use tombolo::{Consistency, Declaration, Evict, Kind, OwnerDown, Policy};
 use tombolo_server::TableSpec;
 use tombolo_server::resp::Settings;
 use tombolo_world::{apply, simulated};
 
+use crate::backups::backup;
 use crate::support::fleet::{Fleet, insist};
-use crate::support::until;
+use crate::support::{Client, Server, until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -178,4 +181,51 @@ fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
         until("the function decides", || client.call("get k") == "decided");
     }
     clients[1].ask("tombolo create carts policy lua(union) index 4", "+OK|");
+}
+
+/// Restores a backup through the HTTP port, and returns the answer.
+fn restore_by_http(server: &Server, file: &[u8], exact: bool) -> Value {
+    let mut client = Client::connect(server.http);
+    client.send(format!(
+        "POST /api/v1/restore?exact={exact} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\
+         Content-Length: {}\r\n\r\n",
+        server.http,
+        file.len()
+    ));
+    client.send(file);
+    let mut answer = String::new();
+    client.stream.read_to_string(&mut answer).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+}
+
+#[apply(simulated)]
+fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
+    let mut fleet = Fleet::new("n1");
+    fleet.database("n1", 5).ask("get only-selected", "$-1|");
+    fleet.database("n1", 6).ask("set k saved", "+OK|");
+    fleet["n1"].connect().ask("tombolo create rooms kind bag owner_down hide", "+OK|");
+    let file = backup(&fleet["n1"], None);
+    fleet.stop("n1");
+    fleet.wipe("n1");
+    fleet.settings = declaring([rooms(), spec("other", Declaration::default(), 6)]);
+    fleet.start("n1");
+    insist(&mut fleet["n1"].connect(), "tombolo create codes ttl 900000 index 5");
+    let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));
+    let [mut of_codes, mut of_other] = [5, 6].map(|number| fleet.database("n1", number));
+
+    let answer = restore_by_http(&fleet["n1"], &file, false);
+    assert_eq!(owners(), ["rooms", "codes", "other"]);
+    let warnings = answer["warnings"].as_array().unwrap();
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert!(warnings[0].as_str().unwrap().starts_with("database 6 is the table other"));
+
+    let answer = restore_by_http(&fleet["n1"], &file, true);
+    assert_eq!(owners(), ["rooms", "codes", "db6"]);
+    assert_eq!(answer["warnings"], json!([]));
+    assert_eq!(fleet.database("n1", 6).call("get k"), "saved");
+    // Otherwise the clients of database 6 would use two tables.
+    of_other.expect_end();
+    of_codes.ask("set k v", "+OK|");
+    assert_eq!(fleet.database("n1", 5).call("get k"), "v");
 }

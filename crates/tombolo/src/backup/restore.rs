@@ -71,6 +71,8 @@ pub struct Restore {
     /// The tables of the backup by their numbers. `None` for those that were not asked for.
     targets: Vec<Option<Target>>,
     texts: RestoredTexts,
+    /// Tables and keys that an exact restore does not delete, although the backup lacks them.
+    spared_keys: Vec<(String, Vec<u8>)>,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
     /// True while a call of `feed` has not succeeded. A part of its bytes may be left out.
@@ -107,6 +109,18 @@ impl Restore {
     #[cfg_attr(feature = "raw", visibility::make(pub))]
     pub(crate) fn held(&self) -> usize {
         self.reader.held() + self.targets.iter().flatten().map(Target::open_bytes).sum::<usize>()
+    }
+
+    /// Returns the report so far about a table, or `None` if the table is not being restored.
+    #[cfg(feature = "raw")]
+    pub fn report_of(&self, table: &str) -> Option<&RestoredTable> {
+        self.targets.iter().flatten().map(|target| &target.report).find(|it| it.name == table)
+    }
+
+    /// Keeps an exact restore from deleting a key. If the backup has the key, it is still restored.
+    #[cfg(feature = "raw")]
+    pub fn spare_key(&mut self, table: &str, key: &[u8]) {
+        self.spared_keys.push((table.to_owned(), key.to_vec()));
     }
 
     /// Ends the restore after the last bytes. An exact restore deletes only here, once the file is
@@ -153,6 +167,7 @@ impl Restore {
         }
         for target in &mut targets {
             target.caught_up().await?;
+            target.spare(&self.spared_keys);
             target.delete_others().await?;
             self.complete_policy(target).await;
             self.report_missing_function(target);
@@ -404,6 +419,7 @@ impl Node {
             is_feeding: false,
             targets: Vec::new(),
             texts: RestoredTexts::default(),
+            spared_keys: Vec::new(),
             up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
         }
     }

@@ -178,6 +178,13 @@ impl Target {
         })
     }
 
+    /// Keeps [`Target::delete_others`] from deleting those of `keys` that belong to this table.
+    pub(super) fn spare(&mut self, keys: &[(String, Vec<u8>)]) {
+        let Some(saved) = &mut self.saved else { return };
+        let own = keys.iter().filter(|(table, _)| *table == self.report.name);
+        saved.extend(own.map(|(_, key)| xxh3_128(key)));
+    }
+
     /// Deletes the keys that the backup lacks, if the restore is exact.
     pub(super) async fn delete_others(&mut self) -> Result<(), RestoreError> {
         let (Some(table), Some(mut known)) = (self.table.clone(), self.saved.take()) else {

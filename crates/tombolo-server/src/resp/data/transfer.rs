@@ -68,8 +68,11 @@ pub(crate) async fn transfer(session: &mut Session, args: Args<'_>, reply: &mut 
     let there = session.shared.open_database(transfer.database).await?;
     session.note_opened(&there, transfer.database);
     if there.is_typed() || there.kind() == Kind::Bag {
-        let text = "WRONGTYPE the other database is kind=bag or is typed";
-        return Err(Failure::other(text));
+        let text = match there.is_typed() {
+            true => "has the values of a Rust program; use a table with ENCODING bytes",
+            false => "is a bag, which takes no whole keys; select it, and add members with SADD",
+        };
+        return Err(Failure::Other(format!("WRONGTYPE the other database {text}")));
     }
     let held = if transfer.moves { Some(hold(session, from).await?) } else { None };
     let mut holding = pin!(async {
