@@ -88,6 +88,9 @@ impl Contacts {
 #[derive(Default)]
 pub(crate) struct LeaseContacts {
     contacts: Contacts,
+    /// The last round in which each member could be reached. A member that lags behind confirms no
+    /// writes, but may still receive a new grant, and renew that lease after the link has broken.
+    last_reached: BTreeMap<Incarnation, Millis>,
     forgotten: BTreeMap<Incarnation, ForgottenMember>,
     last_round: Millis,
 }
@@ -95,7 +98,9 @@ pub(crate) struct LeaseContacts {
 impl LeaseContacts {
     /// Tells `table` which members are absent or forgotten, once in each `round` of milliseconds.
     pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round: u64) {
-        if now.0.abs_diff(self.last_round.0) < round {
+        // Stability follows a member's removal at once, so the table must learn of it at once.
+        let has_same_members = self.contacts.members.keys().all(|it| table.members().contains(it));
+        if has_same_members && now.0.abs_diff(self.last_round.0) < round {
             return;
         }
         self.last_round = now;
@@ -104,16 +109,28 @@ impl LeaseContacts {
         let last_contact = |process: Incarnation| {
             // Without a contact, the process may know every lease so far, and none of the writes.
             let contact = self.contacts.members.get(&process);
-            let member = self.forgotten.get(&process).copied().unwrap_or(ForgottenMember {
-                since: contact.map_or(now, |it| it.time).plus(round),
-                confirmed: contact.map_or(0, |it| it.confirmed.reach(table.me())),
+            let reached = self.last_reached.get(&process).copied().unwrap_or_default();
+            let mut member = self.forgotten.get(&process).cloned().unwrap_or(ForgottenMember {
+                since: contact.map_or(now, |it| it.time.max(reached)).plus(round),
+                confirmed: contact.map(|it| it.confirmed.clone()).unwrap_or_default(),
+                // Otherwise each restart would begin a new wait for a node that is long dead.
+                is_awaited: contact.is_some_and(|it| it.has_confirmed),
             });
+            member.is_awaited &= now.0.abs_diff(member.since.0) < table.limits().forgotten_wait;
             (process, member)
         };
         self.forgotten = forgotten.map(last_contact).collect();
+        self.last_reached.retain(|member, _| table.members().contains(member));
+        let reached = table.members().iter().filter(|member| table.may_reach(**member));
+        self.last_reached.extend(reached.map(|member| (*member, now)));
         let absence = self.contacts.attendance(table, now, round).absence;
-        let forgotten = self.forgotten.values().copied().collect();
-        table.set_absent_members(absence.map(|it| it.since), forgotten);
+        let absent_since = absence.map(|Absence { since, present }| {
+            let absent = self.last_reached.iter().filter(|(member, _)| !present.contains(member));
+            // The clock may have been set back.
+            absent.map(|(_, reached)| now.min(*reached).plus(round)).fold(since, Millis::max)
+        });
+        let forgotten = self.forgotten.values().cloned().collect();
+        table.set_absent_members(absent_since, forgotten);
     }
 }
 

@@ -19,6 +19,9 @@ use crate::time::Millis;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
+/// Number of reclaimed leases that one step of a join restores.
+const GRANTS_PER_STEP: usize = 64;
+
 /// The effect of a sync on the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SyncReport {
@@ -287,18 +290,39 @@ impl Join {
         }
     }
 
-    /// Restores the grants of the leases that are complete again, in the last step of the join.
-    /// The responder has `seen`.
+    /// Restores some grants if there are too many for the last step, and returns true then. Call
+    /// this only after all pieces have arrived.
+    ///
+    /// A heal may bring back 100,000 leases. Such a response counts as large: no piece waits, and
+    /// the table is catching up.
+    pub(super) fn restore_surplus_grants<S: Store>(
+        &mut self,
+        content: &mut Content<S>,
+        seen: &VersionVector,
+        end: &SyncEnd,
+    ) -> bool {
+        if self.grants.len() <= GRANTS_PER_STEP {
+            return false;
+        }
+        self.release(content, 0, Some((seen, end)));
+        content.replica_mut().run_ahead(self.horizon.iter());
+        self.restore_grants(content, (seen, end), GRANTS_PER_STEP);
+        true
+    }
+
+    /// Restores the grants of at most `most` leases that are complete again. All pieces must be
+    /// merged. The responder has `seen`.
     ///
     /// The records and terms of a reclaimed lease come back with their chunks, and stay hidden. Had
     /// the grant come back with its chunk too, a broken sync would leave half of a live lease.
     pub(super) fn restore_grants<S: Store>(
         &mut self,
         content: &mut Content<S>,
-        seen: &VersionVector,
-        end: &SyncEnd,
+        (seen, end): (&VersionVector, &SyncEnd),
+        most: usize,
     ) {
-        for (id, grant) in core::mem::take(&mut self.grants) {
+        let rest = self.grants.len().saturating_sub(most);
+        for (id, grant) in self.grants.drain(rest..) {
             let replica = content.replica();
             // The grant may have been deleted, or restored by another sync.
             if !replica.reclaimed().contains(grant.dot) || !replica.is_term_running(id) {

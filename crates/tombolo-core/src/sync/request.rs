@@ -484,6 +484,9 @@ impl Syncs {
                     join.release(content, room, Some((seen, removals.end())));
                     return Finished::Walked;
                 }
+                if join.restore_surplus_grants(content, seen, removals.end()) {
+                    return Finished::Walked;
+                }
                 if join.on_end(content, seen, room) {
                     return Finished::Waits;
                 }
@@ -569,7 +572,7 @@ impl Syncs {
                 {
                     join.merge_rest(content, Some((seen, end)));
                     join::claim(content, peers, seen, end);
-                    join.restore_grants(content, seen, end);
+                    join.restore_grants(content, (seen, end), usize::MAX);
                 }
                 // This very sync may have removed the lifetime that hid the member.
                 if !join.has_refused {

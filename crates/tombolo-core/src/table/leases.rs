@@ -8,6 +8,7 @@
 use super::Table;
 use crate::budgets::Budget;
 use crate::client_lease::LeaseId;
+use crate::id::Incarnation;
 use crate::replica::{ForgottenMember, LeaseInfo};
 use crate::store::Store;
 use crate::time::Millis;
@@ -55,6 +56,12 @@ impl<S: Store> Table<S> {
     /// A description of the first difference between the index and the records.
     pub fn check_leases(&self) -> Result<(), String> {
         self.content.replica().check_leases()
+    }
+
+    /// Returns true if writes of this node may be reaching `member`: there is a link, or the member
+    /// is believed to be up because another node reaches it.
+    pub fn may_reach(&self, member: Incarnation) -> bool {
+        self.is_attached(member) || !self.content.replica().hides(member)
     }
 
     /// Tells the table which nodes may be renewing leases on another side of a partition. If
@@ -172,7 +179,11 @@ impl<S: Store> Table<S> {
         for (key, dot) in &records {
             if is_revoked {
                 self.content.merge(key, &[*dot], None);
-            } else if !unstable_wait || dot.seq <= self.stable(dot.origin) {
+                continue;
+            }
+            let waits = unstable_wait && dot.seq > self.stable(dot.origin)
+                || !is_short && self.content.replica().waits_for_forgotten_member(id, *dot);
+            if !waits {
                 self.content.reclaim_lease_entry(id, key, *dot);
             }
         }

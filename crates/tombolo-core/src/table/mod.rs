@@ -56,6 +56,9 @@ pub struct Limits {
     pub step: usize,
     /// Memory limit of the tombstones and other leftovers that wait for an absent member, in bytes.
     pub waiting_bytes: usize,
+    /// Milliseconds after the last contact with a forgotten member for which the records of
+    /// timed-out leases wait for that member, if it lacks them.
+    pub forgotten_wait: u64,
     /// Number of rounds of the upkeep for which a reclaimed dot is remembered at least (rule 18).
     /// Unlike a time, rounds do not pass while the process is frozen.
     pub reclaimed_rounds: usize,
@@ -74,6 +77,7 @@ impl Default for Limits {
             feed_bytes: 4 << 20,
             step: 256,
             waiting_bytes: 2 << 20,
+            forgotten_wait: 24 * 3_600_000,
             reclaimed_rounds: 300,
             one_step_bytes: 8 << 20,
         }

@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use tombolo_core::{
-    Aim, BTreeStore, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs, LeaseId,
-    LeasePhase, Limits, Millis, Store, Sweep, Table, Takes,
+    Aim, BTreeStore, Change, ChangeKind, ClientLease, Cursor, EntryRef, Epochs, ForgottenMember,
+    LeaseId, LeasePhase, Limits, Millis, Store, Sweep, Table, Takes,
 };
 
 const START: Millis = Millis(1_000);
@@ -201,6 +201,38 @@ fn a_reclaimed_lease_comes_back_in_one_step_however_often_the_sync_breaks() {
 }
 
 #[test]
+fn many_reclaimed_leases_come_back_in_short_steps_and_each_with_all_its_records() {
+    const LEASES: usize = 500;
+    let [mut live, mut freed] = [0, 1].map(replica);
+    let ids: Vec<LeaseId> = (0..LEASES as u64).map(LeaseId::new).collect();
+    for (number, id) in ids.iter().enumerate() {
+        grant(&mut live.table, START, *id, END);
+        for record in [number, LEASES + number] {
+            live.table.write(START, &key(record), put(Some(*id), None));
+        }
+    }
+    exchange(&mut freed, &mut live, Aim::Join);
+    ids.iter().for_each(|id| renew(&mut live.table, START, *id, NEVER));
+    clean(&mut freed.table, LATER);
+    assert!(freed.table.is_empty());
+
+    let mut answers = Answers::default();
+    answers.ask(&mut freed, &mut live);
+    while answers.answer(&freed, &mut live) {}
+    let mut restored = 0;
+    while answers.arrive(&mut freed, &live) || answers.finish(&mut freed, &live) {
+        let mut leases = freed.table.leases(None, LEASES);
+        leases.retain(|lease| lease.phase == LeasePhase::Live);
+        assert!(leases.iter().all(|lease| lease.records == 2));
+        assert!(leases.len() - restored <= 64, "one step went from {restored} to {}", leases.len());
+        restored = leases.len();
+    }
+    assert_eq!(restored, LEASES);
+    assert_eq!(freed.table.fingerprint(), live.table.fingerprint());
+    freed.table.check_leases().unwrap();
+}
+
+#[test]
 fn a_grant_is_not_restored_if_the_responder_frees_the_lease_meanwhile() {
     for steps in 0..2 * KEYS {
         let (mut live, mut freed, _) = renewed_and_freed();
@@ -231,6 +263,23 @@ fn a_grant_is_not_restored_if_the_requester_frees_records_meanwhile() {
     assert!(freed.table.may_restore(), "the node asks again");
     exchange(&mut freed, &mut live, Aim::Join);
     assert_eq!(shown(&freed), KEYS);
+}
+
+#[test]
+fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time() {
+    let mut table = replica(0).table;
+    let id = fill(&mut table, None);
+    let member = ForgottenMember { since: END, confirmed: table.seen(), is_awaited: true };
+    for number in KEYS..40_000 {
+        table.write(START, &key(number), put(Some(id), None));
+    }
+    table.set_absent_members(None, vec![member.clone()]);
+    clean(&mut table, LATER);
+    assert_eq!(table.len(), 32_768);
+    assert_eq!(table.check_leases(), Ok(()));
+    table.set_absent_members(None, vec![ForgottenMember { is_awaited: false, ..member }]);
+    clean(&mut table, LATER);
+    assert!(table.is_empty());
 }
 
 #[test]
