@@ -78,10 +78,7 @@ impl World {
             if round % PATIENCE == 0 {
                 self.decide_all();
             }
-            let is_quiet = self.now > earliest
-                && (!self.config.leases || self.settle_leases())
-                && is_settled(self)
-                && self.is_database_settled();
+            let is_quiet = self.now > earliest && self.has_settled();
             quiet = if is_quiet { quiet + 1 } else { 0 };
             // Require two settled rounds: a single one may fall between two messages.
             if quiet == 2 {
@@ -110,6 +107,14 @@ impl World {
         if needs_table && self.alive().iter().all(has_none) {
             self.create(first, 0);
         }
+    }
+
+    /// Returns true if more waiting cannot change the result of the final checks. Call this once
+    /// in each round, because it also lets the clients of leases take their last steps.
+    fn has_settled(&mut self) -> bool {
+        (!self.config.leases || self.settle_leases())
+            && is_settled(self)
+            && self.is_database_settled()
     }
 
     fn is_database_settled(&self) -> bool {

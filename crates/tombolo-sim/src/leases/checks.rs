@@ -50,6 +50,11 @@ impl World {
         self.filter.apply(self.check_idle_return(|_, _| true))?;
         for (id, lease) in &self.leases.leases {
             let is_live = self.is_live_anywhere(*id);
+            // Late records of a lease whose revocation a node has forgotten go with the next sync.
+            // A difference of fingerprints causes one only after the renewals have stopped.
+            if !is_live && !self.lease_clients.leases().is_empty() {
+                continue;
+            }
             for process in self.alive() {
                 let (invariant, problem) = if is_live {
                     (Invariant::RenewedLeaseSurvives, self.find_missing(process, lease))

@@ -30,7 +30,9 @@ pub(crate) struct LeaseClients {
     pub(super) idle_node: Option<usize>,
     /// The records that a process showed just before the idle node returned, with their leases.
     pub(super) shown_before_return: Vec<(usize, LeaseId, Dot)>,
-    /// The lease that was granted and abandoned in the end phase. No dead node can know it.
+    /// The first of the two leases that are granted and abandoned in the end phase.
+    next_to_last_lease: Option<LeaseId>,
+    /// The second of those leases. No dead node can know it.
     pub(super) last_lease: Option<LeaseId>,
     /// Number of consecutive rounds of the end phase in which all nodes have agreed on the leases.
     pub(super) agreed_rounds: usize,
@@ -117,14 +119,20 @@ impl World {
         }
     }
 
-    /// Grants a lease, writes with it, and abandons it. Does so once in a schedule, and returns
-    /// false while no process accepts the grant.
-    pub(super) fn abandon_last_lease(&mut self) -> bool {
+    /// Grants and abandons two leases, one after the other. Returns false until it has done so.
+    ///
+    /// A process notes the absence of a member only from its first lease on, so it must assume that
+    /// a dead member knows that lease. No dead member can know the second lease.
+    pub(super) fn abandon_last_leases(&mut self) -> bool {
         if self.lease_clients.last_lease.is_some() {
             return true;
         }
         let Some(process) = self.rng.pick(&self.alive()) else { return true };
-        self.lease_clients.last_lease = self.grant_and_write(process, TERMS[0]);
+        match self.lease_clients.next_to_last_lease {
+            None => self.lease_clients.next_to_last_lease = self.grant_and_write(process, 100),
+            Some(lease) if self.is_live_anywhere(lease) => {}
+            Some(_) => self.lease_clients.last_lease = self.grant_and_write(process, TERMS[0]),
+        }
         if self.lease_clients.last_lease.is_some() && self.alive().len() < self.config.nodes {
             self.sight(Sight::LeaseBesideDeadNode);
         }

@@ -98,8 +98,8 @@ impl World {
     ///
     /// The clients go on renewing until all nodes have the same writes, and have passed the final
     /// checks for a while. If that never happens, those checks fail at the end. Then all clients
-    /// stop, because nodes compare their fingerprints only while nobody writes. One more lease is
-    /// granted and abandoned, which must be freed even if a node is dead.
+    /// stop, because nodes compare their fingerprints only while nobody writes. Two more leases
+    /// are granted and abandoned, and the last must be freed even if a node is dead.
     pub(crate) fn settle_leases(&mut self) -> bool {
         if self.lease_clients.agreed_rounds < AGREED_ROUNDS {
             let table = self.lease_table();
@@ -111,7 +111,7 @@ impl World {
             return false;
         }
         self.lease_clients.stop();
-        self.abandon_last_lease()
+        self.abandon_last_leases()
             && !self.leases.leases.keys().any(|id| self.is_live_anywhere(*id))
             && self.check_leases_at_end().is_ok()
     }
