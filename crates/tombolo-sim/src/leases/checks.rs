@@ -101,7 +101,15 @@ impl World {
             return Some("has lost its grant during a term".to_string());
         }
         // After a clock was set back, the next garbage collection shows the lease again.
-        let mut records = copy.stored.records.iter().filter(|_| !copy.has_timed_out);
+        if copy.has_timed_out {
+            return None;
+        }
+        // A record also expires by the clock of its process, even if that clock is wrong.
+        let time = self.procs[process].node.tables().wall();
+        let log = &self.oracle.logs[&self.lease_table()];
+        let has_expired =
+            |dot: Dot| log.find(dot).and_then(|op| op.expires).is_some_and(|at| at <= time);
+        let mut records = copy.stored.records.iter().filter(|dot| !has_expired(**dot));
         let hidden = records.find(|dot| !self.shows(process, **dot) && self.is_current(**dot))?;
         Some(format!("hides the record {hidden:?} during a term"))
     }
