@@ -127,7 +127,10 @@ proptest! {
         declaration in prop::sample::select(vec![
             database(),
             Declaration::last_writer_wins(),
-            Declaration { ttl: Some(std::time::Duration::from_secs(1)), ..Declaration::last_writer_wins() },
+            Declaration {
+                ttl: Some(std::time::Duration::from_secs(1)),
+                ..Declaration::last_writer_wins()
+            },
         ]),
     ) {
         let strings =
