@@ -50,6 +50,8 @@ fn dead_keys_are_freed_while_a_member_is_down() {
     let mut client = leader.connect();
     let live: Vec<String> = (0..5_000).map(|n| format!("sadd live{n} m")).collect();
     live.chunks(100).for_each(|commands| send_all(&mut client, commands));
+    // The absent node may know the keys of the first two seconds, so their garbage has no limit.
+    std::thread::sleep(std::time::Duration::from_secs(3));
     churn(&mut client);
     for server in [leader, follower] {
         until("only a few leftovers wait", || records(server) < live.len() + MANY / 2);
