@@ -158,8 +158,6 @@ listed! {
     DeliveredLate,
     /// A node got back a lease that it had freed.
     LeaseRestored,
-    /// A node ended a lease, because one of the lease's records was lost.
-    IncompleteLeaseEnded,
     /// A lease was granted and abandoned while a node was dead.
     LeaseBesideDeadNode,
     /// A node without clients returned, while the other nodes showed the records of leases.

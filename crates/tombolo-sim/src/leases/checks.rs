@@ -14,7 +14,6 @@
 
 use super::model::{LeaseCopy, LeaseHistory, is_grant_or_term, is_key_of};
 use crate::oracle::{Cause, Op};
-use crate::sight::Sight;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::BTreeSet;
@@ -26,7 +25,6 @@ impl World {
         for op in std::mem::take(&mut self.leases.unchecked) {
             self.filter.apply(self.check_idle_write(&op))?;
             self.filter.apply(self.check_unrequested_write(&op))?;
-            self.sight(Sight::IncompleteLeaseEnded);
         }
         self.filter.apply(self.check_idle_return(|process, busy| process == busy))?;
         for (id, lease) in &self.leases.leases {
