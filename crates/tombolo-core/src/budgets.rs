@@ -3,7 +3,7 @@
 /// A kind of state that a table keeps for an absent node, as far as it fits a budget.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Budget {
-    /// The leftovers of expired and deleted keys that an absent member may have, and the records of
+    /// The garbage of expired and deleted keys that an absent member may have, and the records of
     /// timed-out leases that it lacks.
     Leftovers,
     /// The dots of expired members and leases that a forgotten node may have renewed (rule 18),

@@ -141,7 +141,7 @@ fn a_lease_that_returns_before_its_keys_are_settled_reports_both_changes() {
     let mut table = replica(0).table;
     let id = fill(&mut table, None);
     let head = table.watch();
-    // The first term is over when it is written, so the lease turns twice without an upkeep.
+    // The first term is over when it is written, so the lease is shown and hidden at once.
     renew(&mut table, END, id, END);
     renew(&mut table, END, id, NEVER);
     assert!(table.is_turning());

@@ -1,7 +1,18 @@
 //! The data of the index of leases: each lease's state, its keys, and the queues of the phases.
 //!
-//! This file keeps those in step when an entry is added or removed, and when a lease moves to
+//! A record names its lease, but the store cannot find the records of a lease without scanning the
+//! table. For example, a worker writes `job:7` with lease L into a table of 200,000 sessions, and
+//! then revokes L. The node must announce and free `job:7` without visiting the sessions.
+//!
+//! [`LeaseIndex`] is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
+//! one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
+//! the first item of the phase `Live`. `by_user` finds the leases of a deleted user.
+//!
+//! This file updates those structures when an entry is added or removed, and when a lease moves to
 //! another phase. It reads no record. The other files of the module decide when a lease moves.
+//!
+//! Invariant: unless `changed` lists a lease, the lease has exactly one item in `queues`. A lease
+//! is in `visible` if and only if its phase is `Live`.
 
 use super::progress::LeaseReclaiming;
 use crate::client_lease::{ClientLease, LeaseId};
