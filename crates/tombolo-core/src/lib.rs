@@ -33,6 +33,7 @@ mod foreign;
 pub mod glob;
 mod id;
 mod lease;
+mod lease_notes;
 mod list;
 mod liveness;
 mod members;
@@ -88,8 +89,9 @@ pub use roster::Roster;
 pub use atomic::{
     Asking, Done, Refused, Remembered, Reply, Request, RequestId, RequestRef, TOLD_BYTES,
 };
+pub use lease_notes::{ForgottenMember, LeaseNotes};
 pub use progress::Progress;
-pub use replica::{ForgottenMember, LeaseInfo, LeasePhase, Reclaimed, Sweep, Written};
+pub use replica::{LeaseInfo, LeasePhase, Reclaimed, Sweep, Written};
 pub use route::{Following, Route, Standing};
 pub use store::{BTreeStore, Cursor, Replacement, Store, Takes};
 pub use sync::{

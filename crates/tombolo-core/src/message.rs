@@ -24,6 +24,7 @@ use crate::clock::{Dot, DotSet, Dots, VersionVector};
 use crate::declaration::{Declaration, Epochs};
 use crate::entry::{Entry, EntryRef};
 use crate::id::{Incarnation, TableId, mix};
+use crate::lease_notes::LeaseNotes;
 use crate::members::Member;
 use crate::route::Following;
 use crate::time::{Millis, Stamp};
@@ -227,6 +228,8 @@ pub struct SyncEnd {
     pub removed_ahead: Dots,
     /// The reclaimed dots (rule 18).
     pub reclaimed: Dots,
+    /// The reclaimed records of leases that may be lost, and the forgotten members (rule 20).
+    pub leases: LeaseNotes,
 }
 
 impl SyncEnd {

@@ -91,7 +91,6 @@ pub(crate) struct LeaseContacts {
     /// The last round in which each member could be reached. A member that lags behind confirms no
     /// writes, but may still receive a new grant, and renew that lease after the link has broken.
     last_reached: BTreeMap<Incarnation, Millis>,
-    forgotten: BTreeMap<Incarnation, ForgottenMember>,
     last_round: Millis,
 }
 
@@ -104,22 +103,7 @@ impl LeaseContacts {
             return;
         }
         self.last_round = now;
-        let may_run = table.roster().may_run.iter().copied();
-        let forgotten = may_run.filter(|process| !table.members().contains(process));
-        let last_contact = |process: Incarnation| {
-            // Without a contact, the process may know every lease so far, and none of the writes.
-            let contact = self.contacts.members.get(&process);
-            let reached = self.last_reached.get(&process).copied().unwrap_or_default();
-            let mut member = self.forgotten.get(&process).cloned().unwrap_or(ForgottenMember {
-                since: contact.map_or(now, |it| it.time.max(reached)).plus(round),
-                confirmed: contact.map(|it| it.confirmed.clone()).unwrap_or_default(),
-                // Otherwise each restart would begin a new wait for a node that is long dead.
-                is_awaited: contact.is_some_and(|it| it.has_confirmed),
-            });
-            member.is_awaited &= now.0.abs_diff(member.since.0) < table.limits().forgotten_wait;
-            (process, member)
-        };
-        self.forgotten = forgotten.map(last_contact).collect();
+        let forgotten = self.forgotten_members(table, now, round);
         self.last_reached.retain(|member, _| table.members().contains(member));
         let reached = table.members().iter().filter(|member| table.may_reach(**member));
         self.last_reached.extend(reached.map(|member| (*member, now)));
@@ -129,8 +113,45 @@ impl LeaseContacts {
             // The clock may have been set back.
             absent.map(|(_, reached)| now.min(*reached).plus(round)).fold(since, Millis::max)
         });
-        let forgotten = self.forgotten.values().cloned().collect();
         table.set_absent_members(absent_since, forgotten);
+    }
+
+    /// Returns the forgotten members. The table remembers the earlier ones, also across a restart,
+    /// so that a restart neither ends the wait for a member nor begins it again.
+    fn forgotten_members<S: Store>(
+        &self,
+        table: &Table<S>,
+        now: Millis,
+        round: u64,
+    ) -> Vec<ForgottenMember> {
+        let known: BTreeMap<_, _> =
+            table.forgotten_members().iter().map(|member| (member.process, member)).collect();
+        let describe = |process: Incarnation| {
+            if let Some(contact) = self.contacts.members.get(&process) {
+                let reached = self.last_reached.get(&process).copied().unwrap_or_default();
+                let since = contact.time.max(reached).plus(round);
+                let confirmed = contact.confirmed.clone();
+                return Some(ForgottenMember { process, since, confirmed, is_awaited: true });
+            }
+            if let Some(member) = known.get(&process) {
+                return Some((*member).clone());
+            }
+            // A running sync may still describe the process. Otherwise the process may know every
+            // lease so far, and none of the writes. It is not awaited for the table's first leases.
+            table.progress().next().is_none().then(|| ForgottenMember {
+                process,
+                since: now.plus(round),
+                confirmed: VersionVector::default(),
+                is_awaited: table.may_have_lease_from(Millis(now.0.saturating_sub(2 * round))),
+            })
+        };
+        let may_run = table.roster().may_run.iter().copied();
+        let processes = may_run.filter(|process| !table.members().contains(process));
+        let mut members: Vec<_> = processes.filter_map(describe).collect();
+        for member in &mut members {
+            member.is_awaited &= now.0.abs_diff(member.since.0) < table.limits().forgotten_wait;
+        }
+        members
     }
 }
 

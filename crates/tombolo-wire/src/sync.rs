@@ -2,15 +2,15 @@
 
 use crate::atomic::{read_remembered, write_remembered};
 use crate::parts::{
-    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dots, read_entry, read_map, read_option, read_seq,
-    read_set, read_vector, write_dots, write_entry, write_map, write_option, write_set,
-    write_vector,
+    LEAST_DOT, LEAST_ENTRY, LEAST_SET, read_dot, read_dots, read_entry, read_map, read_option,
+    read_seq, read_set, read_vector, write_dot, write_dots, write_entry, write_map, write_option,
+    write_set, write_vector,
 };
 use crate::read::{Read, Reader};
 use crate::write;
 use tombolo_core::{
-    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, Incarnation, LiveSet, Purpose, Rest, Stamp,
-    SyncBody, SyncEnd,
+    Ask, Begin, Chunk, ChunkKey, DIGEST_PARTS, Dots, ForgottenMember, Incarnation, LeaseId,
+    LeaseNotes, LiveSet, Millis, Purpose, Rest, Stamp, SyncBody, SyncEnd,
 };
 
 // Tags of the sync messages.
@@ -22,6 +22,7 @@ const ASK_MORE: u8 = 5;
 const OFFER: u8 = 6;
 const FULL: u8 = 7;
 const CANCEL: u8 = 8;
+const DONE_WITH_LEASES: u8 = 9;
 
 // Tags for the purpose of a sync request.
 const JOIN: u8 = 1;
@@ -30,6 +31,9 @@ const LOOK: u8 = 3;
 
 /// Shortest encoding of a key in a chunk: its length and two counts.
 const LEAST_KEY: usize = 3;
+
+/// Shortest encoding of a forgotten member: two `u64`, a count and a flag.
+const LEAST_FORGOTTEN: usize = 18;
 
 pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
     match body {
@@ -61,16 +65,50 @@ pub(crate) fn write_body(out: &mut Vec<u8>, body: &SyncBody) {
             out.push(FULL);
             write::u64(out, *missing);
         }
-        SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed }) => {
-            out.push(DONE);
+        SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed, leases }) => {
+            let has_leases = *leases != LeaseNotes::default();
+            out.push(if has_leases { DONE_WITH_LEASES } else { DONE });
             write::list(out, live, |out, set| {
                 write::u64(out, set.origin.0);
                 write_set(out, &set.live);
             });
             write_map(out, removed_ahead, write_set);
             write_map(out, reclaimed, write_set);
+            if has_leases {
+                write_lease_notes(out, leases);
+            }
         }
     }
+}
+
+fn write_lease_notes(out: &mut Vec<u8>, notes: &LeaseNotes) {
+    write::list(out, &notes.losses, |out, (id, dot)| {
+        write::u64(out, id.owner().0);
+        write_dot(out, *dot);
+    });
+    write::list(out, &notes.forgotten, |out, member| {
+        write::u64(out, member.process.0);
+        write::u64(out, member.since.0);
+        write_vector(out, &member.confirmed);
+        write::flag(out, member.is_awaited);
+    });
+}
+
+fn read_lease_notes(reader: &mut Reader<'_>) -> Read<LeaseNotes> {
+    let losses = reader.list("losses", 8 + LEAST_DOT, |reader| {
+        let owner = reader.u64("lease")?;
+        let id = LeaseId::of_owner(Incarnation(owner));
+        Ok((id.ok_or_else(|| reader.unknown("lease", owner))?, read_dot(reader, "record")?))
+    })?;
+    let forgotten = reader.list("forgotten", LEAST_FORGOTTEN, |reader| {
+        Ok(ForgottenMember {
+            process: Incarnation(reader.u64("process")?),
+            since: Millis(reader.u64("since")?),
+            confirmed: read_vector(reader, "confirmed")?,
+            is_awaited: reader.flag("awaited")?,
+        })
+    })?;
+    Ok(LeaseNotes { losses, forgotten })
 }
 
 fn read_end(reader: &mut Reader<'_>) -> Read<SyncEnd> {
@@ -78,6 +116,7 @@ fn read_end(reader: &mut Reader<'_>) -> Read<SyncEnd> {
         live: reader.list("live", 8 + LEAST_SET, read_live)?,
         removed_ahead: read_sets(reader, "removed ahead")?,
         reclaimed: read_sets(reader, "reclaimed")?,
+        leases: LeaseNotes::default(),
     })
 }
 
@@ -110,6 +149,10 @@ pub(crate) fn read_body(reader: &mut Reader<'_>) -> Read<SyncBody> {
         CANCEL => Ok(SyncBody::Cancel),
         FULL => Ok(SyncBody::Full { missing: reader.rename("sync full").u64("missing")? }),
         DONE => read_end(reader.rename("sync done")).map(SyncBody::Done),
+        DONE_WITH_LEASES => {
+            let end = read_end(reader.rename("sync done"))?;
+            Ok(SyncBody::Done(SyncEnd { leases: read_lease_notes(reader)?, ..end }))
+        }
         other => Err(reader.unknown("step", other)),
     }
 }

@@ -25,7 +25,7 @@ pub use delta::{Delta, Discarded};
 use expiry::Expiring;
 pub use expiry::{End, Sweep};
 use horizon::Horizon;
-pub use leases::{ForgottenMember, LeaseInfo, LeasePhase, TurnedLeases};
+pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
 pub use reclaimed::Reclaimed;
 pub use reclaiming::Reclaimer;
 pub use write::Written;
@@ -92,7 +92,7 @@ impl<S: Store> Replica<S> {
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             precedence: Precedence::new(declaration, epochs),
-            has_collections: declaration.takes_collections(),
+            has_collections: declaration.shows_collections(),
             is_bag: declaration.kind == Kind::Bag,
             allows_leases: declaration.owner_down == OwnerDown::Hide,
             horizon: Horizon::default(),
@@ -112,8 +112,7 @@ impl<S: Store> Replica<S> {
     /// Applies an altered declaration: events written from now on belong to the new epoch.
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
-        self.has_collections = declaration.takes_collections();
-        self.allows_leases = declaration.owner_down == OwnerDown::Hide;
+        self.has_collections = declaration.shows_collections();
     }
 
     /// The epoch that events written now belong to.

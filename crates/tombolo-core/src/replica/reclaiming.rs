@@ -130,6 +130,7 @@ impl<S: Store> Replica<S> {
             }
         }
         self.reclaimed.disturb();
+        self.adopt_lease_notes(&end.leases);
         has_adopted
     }
 

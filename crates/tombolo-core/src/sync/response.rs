@@ -137,6 +137,7 @@ impl Responses {
                 live: live_sets(replica, &mine, &asker, &sums),
                 removed_ahead: replica.origins().removed_ahead(),
                 reclaimed: replica.reclaimed().to_dots(),
+                leases: replica.lease_notes(),
             },
         };
         let lacking = match purpose {

@@ -9,7 +9,8 @@ use super::Table;
 use crate::budgets::Budget;
 use crate::client_lease::LeaseId;
 use crate::id::Incarnation;
-use crate::replica::{ForgottenMember, LeaseInfo};
+use crate::lease_notes::ForgottenMember;
+use crate::replica::LeaseInfo;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::string::String;
@@ -73,6 +74,17 @@ impl<S: Store> Table<S> {
     ) {
         let stable = absent_since.map(|_| self.all_stable()).unwrap_or_default();
         self.content.replica_mut().set_absent_members(absent_since, stable, forgotten);
+    }
+
+    /// Returns the forgotten members that were set last, and those that a snapshot or a sync has
+    /// named since then.
+    pub fn forgotten_members(&self) -> &[ForgottenMember] {
+        self.content.replica().forgotten_members()
+    }
+
+    /// Returns false if all leases were granted after `time`.
+    pub fn may_have_lease_from(&self, time: Millis) -> bool {
+        self.content.replica().may_have_lease_from(time)
     }
 
     /// Frees about [`Limits::step`](super::Limits::step) entries of leases that have ended by
@@ -175,13 +187,19 @@ impl<S: Store> Table<S> {
         // A revocation of the other side can arrive after the grant was reclaimed.
         let is_revoked = replica.is_lease_revoked(id);
         let unstable_wait = !is_short && replica.do_unstable_records_wait(id);
+        let cannot_wait = is_short && replica.do_unstable_records_wait(id);
         let (records, next) = replica.lease_records(id, most);
         for (key, dot) in &records {
             if is_revoked {
                 self.content.merge(key, &[*dot], None);
                 continue;
             }
-            let waits = unstable_wait && dot.seq > self.stable(dot.origin)
+            let is_unstable = dot.seq > self.stable(dot.origin);
+            // This also covers a partition that is not noticed yet.
+            if cannot_wait && is_unstable {
+                self.content.replica_mut().note_possible_loss(id, *dot);
+            }
+            let waits = unstable_wait && is_unstable
                 || !is_short && self.content.replica().waits_for_forgotten_member(id, *dot);
             if !waits {
                 self.content.reclaim_lease_entry(id, key, *dot);
@@ -198,5 +216,41 @@ impl<S: Store> Table<S> {
     fn count_given_up_records(&mut self) {
         let given_up = self.content.replica_mut().take_given_up_records();
         self.overruns.add(Budget::Leftovers, given_up);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::declaration::{Consistency, Declaration, Epochs, OwnerDown};
+    use crate::{BTreeStore, Change, Limits, Sweep};
+
+    /// No link breaks in this case, so nothing else would start the sync that restores the grant.
+    #[test]
+    fn a_running_term_of_a_freed_lease_makes_the_table_request_a_sync() {
+        let [me, peer] = [1, 2].map(Incarnation);
+        let mut declaration = Declaration::database(Consistency::Eventual);
+        declaration.owner_down = OwnerDown::Hide;
+        let store = BTreeStore::default();
+        let mut table = Table::new(me, store, Limits::default(), &declaration, Epochs::default());
+        table.set_owners(Some([me, peer].into()));
+        table.attach(peer);
+        let id = LeaseId::new(7);
+        let [grant, term] = id.records();
+        let put = |table: &mut Table<BTreeStore>, now, key: &[u8], value: &[u8]| {
+            let change = Change::Put { value, expires: None, owner: Some(id.keeper()) };
+            table.write(Millis(now), key, change);
+        };
+        let requests_sync = |table: &mut Table<BTreeStore>, now| {
+            let time = Millis(now);
+            while table.upkeep(time, time, Sweep::All) || table.free_leases(time, false) {}
+            table.take_kept();
+            table.may_restore()
+        };
+        put(&mut table, 1_000, &grant, &[0; 16]);
+        put(&mut table, 1_000, &term, &5_000_u64.to_be_bytes());
+        assert!(!requests_sync(&mut table, 7_000));
+        put(&mut table, 7_000, &term, &60_000_u64.to_be_bytes());
+        assert!(requests_sync(&mut table, 8_500));
     }
 }

@@ -52,7 +52,8 @@ impl<S: Store> Table<S> {
         // Live dots tell an asker what to remove, and a replay finds an empty table.
         let removed_ahead = origins.removed_ahead();
         let reclaimed = self.reclaimed().to_dots();
-        (opening, SyncBody::Done(SyncEnd { live: Vec::new(), removed_ahead, reclaimed }))
+        let leases = self.content.replica().lease_notes();
+        (opening, SyncBody::Done(SyncEnd { live: Vec::new(), removed_ahead, reclaimed, leases }))
     }
 
     /// Replays one message of a snapshot. Nothing else may fill or write the table during a replay.

@@ -269,7 +269,12 @@ fn a_grant_is_not_restored_if_the_requester_frees_records_meanwhile() {
 fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time() {
     let mut table = replica(0).table;
     let id = fill(&mut table, None);
-    let member = ForgottenMember { since: END, confirmed: table.seen(), is_awaited: true };
+    let member = ForgottenMember {
+        process: ORIGINS[1],
+        since: END,
+        confirmed: table.seen(),
+        is_awaited: true,
+    };
     for number in KEYS..40_000 {
         table.write(START, &key(number), put(Some(id), None));
     }
@@ -280,6 +285,51 @@ fn the_records_that_wait_for_a_forgotten_member_are_limited_in_number_and_time()
     table.set_absent_members(None, vec![ForgottenMember { is_awaited: false, ..member }]);
     clean(&mut table, LATER);
     assert!(table.is_empty());
+}
+
+#[test]
+fn a_renewal_that_is_late_on_an_unbroken_link_brings_the_lease_back() {
+    let [mut live, mut freed] = [0, 1].map(replica);
+    let id = fill(&mut live.table, None);
+    exchange(&mut freed, &mut live, Aim::Join);
+    let term = NEVER.0.to_be_bytes();
+    let change = Change::Put { value: &term, expires: None, owner: Some(id.keeper()) };
+    let renewal = live.write(START, &id.records()[1], change).unwrap();
+    clean(&mut freed.table, LATER);
+    freed.take_in(&renewal);
+    assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete));
+    assert!(!freed.table.may_restore());
+    freed.link(live.id, live.table.last_written());
+    clean(&mut freed.table, LATER.plus(1_500));
+    assert_eq!(phase(&freed, id), Some(LeasePhase::Incomplete), "the term awaits the sync");
+    exchange(&mut freed, &mut live, Aim::Join);
+    assert_eq!(shown(&freed), KEYS);
+}
+
+#[test]
+fn a_lost_record_is_known_after_a_restart_and_on_the_other_side() {
+    for is_lost in [true, false] {
+        let [mut live, mut full, mut restarted] = [0, 1, 2].map(replica);
+        let id = fill(&mut live.table, None);
+        exchange(&mut full, &mut live, Aim::Join);
+        full.table.write(START, &key(KEYS), put(Some(id), None));
+        if !is_lost {
+            exchange(&mut live, &mut full, Aim::Join);
+        }
+        renew(&mut live.table, START, id, NEVER);
+        full.table.set_members([live.id].into());
+        full.table.set_absent_members(Some(END), Vec::new());
+        while full.table.upkeep(LATER, LATER, Sweep::All) || full.table.free_leases(LATER, true) {}
+        assert!(full.table.is_empty());
+        let (opening, closing) = full.table.record();
+        opening.into_iter().chain([closing]).for_each(|it| _ = restarted.table.replay(LATER, it));
+        exchange(&mut live, &mut restarted, Aim::Join);
+        exchange(&mut restarted, &mut live, Aim::Join);
+        for table in [&mut live.table, &mut restarted.table] {
+            clean(table, LATER.plus(10_000));
+            assert_eq!(table.take_lease_with_lost_record(), is_lost.then_some(id));
+        }
+    }
 }
 
 #[test]

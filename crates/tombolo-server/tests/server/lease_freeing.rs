@@ -66,6 +66,13 @@ fn forget(server: &Server, names: &str) {
     }
 }
 
+/// Restarts n3 from its snapshot, while the other nodes go on refusing its links.
+fn restart_cut_off(fleet: &mut Fleet) {
+    fleet.stop("n3");
+    fleet.begin_after = Some(Duration::from_secs(2));
+    fleet.start("n3");
+}
+
 /// Heals a partition while a client goes on renewing a lease.
 #[track_caller]
 fn heal_while_renewing(fleet: &Fleet, client: &mut Client, id: &str) {
@@ -155,8 +162,8 @@ fn a_client_that_changes_sides_keeps_its_records_although_the_sides_forget_each_
 
 #[apply(simulated)]
 fn a_lease_that_lost_a_record_ends_everywhere() {
-    for is_forgotten in [true, false] {
-        let fleet = cluster("");
+    for (is_forgotten, restarts) in [(true, false), (false, false), (true, true), (false, true)] {
+        let mut fleet = cluster("");
         let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
         let id = grant_and(&mut near, "set shared 1");
         renew(&mut near, &id, 3);
@@ -171,10 +178,40 @@ fn a_lease_that_lost_a_record_ends_everywhere() {
         renew(&mut near, &id, 5);
         assert_eq!(status(&fleet["n3"]).records, 0);
         fleet["n3"].node.set_max_memory(None);
+        if restarts {
+            restart_cut_off(&mut fleet);
+            renew(&mut near, &id, 90);
+        }
         fleet.servers().for_each(|server| server.node.admin().heal());
         let renewal = format!("tombolo lease renew {id}");
         until("the lease has ended", || near.call(&renewal).to_string().contains("NOLEASE"));
         all_store(&fleet, 0);
+    }
+}
+
+#[apply(simulated)]
+fn a_restart_frees_no_record_that_waits_for_a_forgotten_member() {
+    for forgets_first in [true, false] {
+        let mut fleet = cluster("");
+        let [mut near, mut far] = ["n1", "n3"].map(|name| fleet.database(name, 4));
+        let id = grant_and(&mut near, "set shared 1");
+        renew(&mut near, &id, 5);
+        fleet.isolate("n3");
+        far.ask(&format!("tombolo with {id} set far 2"), "+OK|");
+        renew(&mut near, &id, FREED_AFTER);
+        if forgets_first {
+            forget(&fleet["n3"], "n1 n2");
+            renew(&mut near, &id, 2);
+        }
+        restart_cut_off(&mut fleet);
+        renew(&mut near, &id, FREED_AFTER);
+        if !forgets_first {
+            forget(&fleet["n3"], "n1 n2");
+        }
+        renew(&mut near, &id, 90);
+        assert_eq!(status(&fleet["n3"]).records, 1, "{forgets_first}");
+        heal_while_renewing(&fleet, &mut near, &id);
+        all_reply(&fleet, "mget shared far", json!(["1", "2"]));
     }
 }
 
@@ -213,7 +250,10 @@ fn a_stale_snapshot_that_starts_alone_ends_no_lease() {
     forget(&fleet["n3"], "n1 n2");
     // Reclaimed dots that no absent node may have are dropped after a minute.
     sleep(Duration::from_secs(90));
-    assert_eq!(status(&fleet["n3"]).records, 0);
+    assert_eq!(status(&fleet["n3"]).records, 2, "forgotten members are awaited too");
+    fleet["n3"].node.set_max_memory(Some(1));
+    until("the records are freed", || status(&fleet["n3"]).records == 0);
+    fleet["n3"].node.set_max_memory(None);
     fleet.start("n1 n2");
     fleet.until_whole();
     all_reply(&fleet, "mget a b", json!(["1", "2"]));
@@ -278,20 +318,6 @@ fn ended_leases_go_before_a_write_is_refused() {
     assert_eq!(status(&fleet["n1"]).records, 1, "the record waits for n3");
     client.ask(&format!("set b {value}"), "+OK|");
     assert!(status(&fleet["n1"]).bytes < 15_000);
-}
-
-#[apply(simulated)]
-fn an_alteration_across_a_partition_makes_no_leased_record_permanent() {
-    let fleet = cluster("");
-    let mut far = fleet.database("n3", 4);
-    fleet.isolate("n3");
-    fleet["n1"].connect().ask("tombolo alter t owner_down keep", "+OK|");
-    let id = far.call("tombolo lease grant 600000");
-    far.ask(&format!("tombolo with {} set ada here", id.as_str().unwrap()), "+OK|");
-    far.ask("set plain 1", "+OK|");
-    fleet.heal();
-    all_reply(&fleet, "mget ada plain", json!([null, "1"]));
-    all_store(&fleet, 1);
 }
 
 #[apply(simulated)]

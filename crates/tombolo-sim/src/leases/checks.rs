@@ -2,15 +2,16 @@
 //!
 //! - `RenewedLeaseSurvives`: a process keeps and shows a lease whose renewals reach it in time.
 //!   After the heal, all processes show that lease with all its records.
-//! - `LeaseIsComplete`: a process that has the grant has every record that it ever had with the
-//!   grant. So a freed lease comes back entirely or not at all.
+//! - `LeaseIsComplete`: a process that has the grant has every record that it ever had, and a
+//!   process without the grant shows none. So a freed lease comes back entirely or not at all.
 //! - `RevokedStaysRevoked`: a process that has a revocation shows no record of the lease.
 //! - `EndedLeasesAreFreed`: nothing is left of a lease that has ended, also beside a dead node.
 //! - `IdleNodeChangesNothing`: the return of a node without clients changes no lease.
 //!
 //! One exception concerns a record that is lost for good. Node A writes the record during a
 //! partition, and the client then renews through node B only. A normally keeps the record for B.
-//! If A cannot, for example because it has forgotten B, A must end the lease after the heal.
+//! If A cannot, for example under memory pressure, the lease must end after the heal, also if A has
+//! restarted since.
 
 use super::model::{LeaseCopy, LeaseHistory, is_grant_or_term, is_key_of};
 use crate::oracle::{Cause, Op};
@@ -36,6 +37,7 @@ impl World {
                     self.filter.apply(self.lease_result(*process, *id, invariant, problem))
                 };
                 fail(Invariant::LeaseIsComplete, self.find_lost_record(lease, copy))?;
+                fail(Invariant::LeaseIsComplete, self.find_shown_without_grant(*process, copy))?;
                 fail(Invariant::RenewedLeaseSurvives, self.find_early_end(*process, lease, copy))?;
                 fail(Invariant::RevokedStaysRevoked, self.find_revoked(*process, lease, copy))?;
             }
@@ -80,9 +82,18 @@ impl World {
         if !copy.stored.has_grant || !lease.revocations.is_empty() {
             return None;
         }
-        let mut gone = copy.had_with_grant.difference(&copy.stored.records);
+        let mut gone = copy.had.difference(&copy.stored.records);
         let lost = gone.find(|dot| !lease.missed.contains(dot) && self.is_current(**dot))?;
         Some(format!("has its grant, but has lost the record {lost:?}"))
+    }
+
+    /// Looks for a record that a process shows, although the process lacks the grant.
+    fn find_shown_without_grant(&self, process: usize, copy: &LeaseCopy) -> Option<String> {
+        if copy.stored.has_grant {
+            return None;
+        }
+        let shown = copy.stored.records.iter().find(|dot| self.shows(process, **dot))?;
+        Some(format!("shows the record {shown:?} without its grant"))
     }
 
     /// Looks for a sign that a process has ended a lease whose term is running there.
@@ -99,7 +110,7 @@ impl World {
             return Some("has lost its grant during a term".to_string());
         }
         // After a clock was set back, the next garbage collection shows the lease again.
-        if copy.has_timed_out {
+        if copy.has_seen_term_end() {
             return None;
         }
         // A record also expires by the clock of its process, even if that clock is wrong.
@@ -131,15 +142,36 @@ impl World {
             return Some("is live on another node, but not here".to_string());
         }
         let running = lease.copies.iter().filter(|(holder, _)| self.procs[**holder].alive);
-        let records: BTreeSet<Dot> = running.flat_map(|(_, copy)| &copy.had).copied().collect();
-        // Only the process that wrote a lost record remembers that it must end the lease.
+        let mut records: BTreeSet<Dot> = running.flat_map(|(_, copy)| &copy.had).copied().collect();
+        // A record that a running process knows as reclaimed counts too, even if all that had the
+        // record have ended.
+        let is_reclaimed_on = |process: usize, dot: Dot| {
+            let table = self.lease_table();
+            self.procs[process].look(table, |t| t.reclaimed().contains(dot)) == Some(true)
+        };
+        let is_reclaimed = |dot: &&Dot| self.alive().iter().any(|it| is_reclaimed_on(*it, **dot));
+        records.extend(lease.missed.iter().filter(is_reclaimed));
         let is_excused = |dot: Dot| {
             let writer = &self.procs[self.by_incarnation[&dot.origin]];
-            !writer.alive && self.may_have_lost(lease, dot)
+            !writer.alive && lease.missed.contains(&dot) && self.was_lost_by_restart(lease, dot)
         };
         let mut missing = records.into_iter().filter(|dot| !self.shows(process, *dot));
         let dot = missing.find(|dot| self.is_current(*dot) && !is_excused(*dot))?;
         Some(format!("is live, but its record {dot:?} is not shown"))
+    }
+
+    /// Returns true if a node had a record, and then restarted from an older snapshot that has the
+    /// lease without that record. The other nodes were right to believe that the node has it.
+    fn was_lost_by_restart(&self, lease: &LeaseHistory, record: Dot) -> bool {
+        let had_before = |later: usize| {
+            let slot = self.procs[later].slot;
+            let mut earlier = lease.copies.range(..later);
+            earlier.any(|(it, copy)| self.procs[*it].slot == slot && copy.had.contains(&record))
+        };
+        lease.copies.iter().any(|(process, copy)| {
+            let lacks = copy.had_grant && !copy.had.contains(&record);
+            self.procs[*process].has_restored && lacks && had_before(*process)
+        })
     }
 
     /// Looks for entries of an ended lease that a process must have freed by now.
@@ -153,11 +185,13 @@ impl World {
     }
 
     /// Checks a write that no client has requested. The only one that is allowed ends a lease whose
-    /// record is lost, and comes from the process that wrote the record.
+    /// record is lost, and comes from a process that does not have the record.
     fn check_unrequested_write(&self, op: &Op) -> Checked {
         let ends_incomplete_lease = self.leases.leases.iter().any(|(id, lease)| {
-            let mut own = lease.missed.iter().filter(|dot| dot.origin == op.dot.origin);
-            is_key_of(*id, &op.key) && own.any(|dot| self.may_have_lost(lease, *dot))
+            let copy = lease.copies.get(&self.by_incarnation[&op.dot.origin]);
+            let lacks = |dot: &&Dot| copy.is_some_and(|it| !it.stored.records.contains(dot));
+            let mut lacking = lease.missed.iter().filter(lacks);
+            is_key_of(*id, &op.key) && lacking.any(|dot| self.may_have_lost(lease, *dot))
         });
         if ends_incomplete_lease && op.value.is_none() {
             return Ok(());

@@ -391,7 +391,7 @@ fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let removed_ahead = Dots::from([(OTHER, DotSet::from_iter([400]))]);
     check(
-        sync(SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed: Dots::new() })),
+        sync(SyncBody::Done(SyncEnd { live, removed_ahead, ..SyncEnd::default() })),
         "5e000000 05 a100000000000000 02 04 \
          01 5100000000000000 0100000000000000 \
          00000000 3a300000 01000000 0000 0200 10000000 0100 0200 0500 \

@@ -45,13 +45,35 @@ fn sync_steps_with_reclaimed_dots() {
         &format!("36000000 05 a100000000000000 02 03 {reclaimed} 00 00 00 00"),
     );
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([5]) }];
-    let end = SyncEnd { live, removed_ahead: dots(SENDER, 6), reclaimed: dots(OTHER, 7) };
+    let end = SyncEnd {
+        live,
+        removed_ahead: dots(SENDER, 6),
+        reclaimed: dots(OTHER, 7),
+        ..SyncEnd::default()
+    };
     check(
         sync(SyncBody::Done(end)),
         &format!(
             "80000000 05 a100000000000000 02 04 01 5100000000000000 {SET} 0500 \
              01 5100000000000000 {SET} 0600 {reclaimed}"
         ),
+    );
+}
+
+#[test]
+fn sync_done_with_lease_notes() {
+    let member = tombolo_core::ForgottenMember {
+        process: SENDER,
+        since: tombolo_core::Millis(3),
+        confirmed: tombolo_core::VersionVector::default(),
+        is_awaited: true,
+    };
+    let loss = (tombolo_core::LeaseId::new(5), tombolo_core::Dot { origin: OTHER, seq: 7 });
+    let leases = tombolo_core::LeaseNotes { losses: vec![loss], forgotten: vec![member] };
+    check(
+        sync(SyncBody::Done(SyncEnd { leases, ..SyncEnd::default() })),
+        "33000000 05 a100000000000000 02 09 00 00 00 01 0500000000e0a51e 5200000000000000 07 \
+         01 5100000000000000 0300000000000000 00 01",
     );
 }
 

@@ -314,7 +314,7 @@ fn sync_body() -> impl Strategy<Value = SyncBody> {
             for dot in removed {
                 removed_ahead.entry(dot.origin).or_default().insert(dot.seq);
             }
-            SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed })
+            SyncBody::Done(SyncEnd { live, removed_ahead, reclaimed, ..SyncEnd::default() })
         });
     prop_oneof![
         ask().prop_map(SyncBody::Ask),

@@ -1,23 +1,14 @@
 //! The state of reclaiming that belongs to no single lease: the absent members, the pass under way,
-//! and the notes of records that may be lost. `reclaiming.rs` has the rules that use this state.
+//! and the notes of records that may be lost. `reclaiming.rs` and `losses.rs` have the rules that
+//! use this state.
 
 use crate::client_lease::LeaseId;
-use crate::clock::{DotSet, VersionVector};
+use crate::clock::{Dot, VersionVector};
+use crate::lease_notes::ForgottenMember;
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
-
-/// A process that is no longer a member, but may be running on another side of a partition.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ForgottenMember {
-    /// The process knows no lease that was granted after this time.
-    pub since: Millis,
-    /// The writes that the process is known to have.
-    pub confirmed: VersionVector,
-    /// True while the records that the process lacks are kept for it.
-    pub is_awaited: bool,
-}
 
 /// The progress of reclaiming, and the members that it has to consider.
 #[derive(Default, Debug)]
@@ -38,10 +29,11 @@ pub(super) struct LeaseReclaiming {
     pub(super) reclaims: u64,
     /// The highest `last_reclaim` of the leases that the index has dropped.
     pub(super) forgotten_reclaims: u64,
-    /// The writes of this process that were reclaimed although another side may lack them.
-    pub(super) notes: BTreeMap<LeaseId, DotSet>,
-    /// The leases with a note that have become live again, with the times of their return.
-    pub(super) returned: VecDeque<(Millis, LeaseId)>,
+    /// The loss notes: records that were reclaimed although another side may lack them. Each has
+    /// the time since which it is aging, because no member is absent.
+    pub(super) losses: BTreeMap<(LeaseId, Dot), Option<Millis>>,
+    /// The live leases that have a loss note, each with the time since which that is known.
+    pub(super) loss_checks: VecDeque<(Millis, LeaseId)>,
     /// Number of the records that may be lost, and that were not counted as an overrun yet.
     pub(super) given_up: u64,
 }
@@ -49,15 +41,5 @@ pub(super) struct LeaseReclaiming {
 impl LeaseReclaiming {
     pub(super) fn cancel_pass(&mut self, id: LeaseId) {
         self.pass.take_if(|(visited, _)| *visited == id);
-    }
-
-    pub(super) fn note_return(&mut self, id: LeaseId, now: Millis) {
-        if self.notes.contains_key(&id) {
-            self.returned.push_back((now, id));
-        }
-    }
-
-    pub(super) fn has_notes(&self) -> bool {
-        !self.notes.is_empty()
     }
 }

@@ -15,31 +15,24 @@
 //!    waits. A forgotten member is awaited too, but for a limited time and number of records.
 //! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/join.rs`.
 //! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was short
-//!    or a limit was reached, the process that wrote the record notes its dot. If the lease
-//!    returns without that record, the process revokes the lease. The client gets `NOLEASE`, and
-//!    writes its records again.
+//!    or a limit was reached, the node notes the record's dot. If the lease returns without that
+//!    record, the lease is revoked. See `losses.rs`.
 //!
 //! Invariant: a replica reclaims no entry of a lease while it has the lease's grant.
 
 use super::index::{LeasePhase, LeaseState};
-use super::progress::ForgottenMember;
 use crate::client_lease::LeaseId;
 use crate::clock::{Dot, VersionVector};
 use crate::id::Incarnation;
+use crate::lease_notes::ForgottenMember;
 use crate::replica::Replica;
 use crate::store::Store;
 use crate::time::Millis;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-/// Number of leases that may have a note of reclaimed records. A note takes about 128 bytes.
-const MAX_NOTES: usize = 16_384;
-
 /// Number of waiting records beyond which none waits for a forgotten member.
 const MAX_WAITING_RECORDS: usize = 32_768;
-
-/// Milliseconds for which notes are kept after the last member has returned.
-const NOTE_RETENTION: u64 = 60_000;
 
 /// Entries of a lease, each as its key and its dot.
 pub type LeaseEntries = Vec<(Box<[u8]>, Dot)>;
@@ -69,14 +62,24 @@ impl<S: Store> Replica<S> {
             reclaiming.generation += 1;
             reclaiming.pass = None;
         }
-        if absent_since.is_some() || !forgotten.is_empty() {
-            reclaiming.last_absence = self.time;
-        } else if self.time.since(reclaiming.last_absence) > NOTE_RETENTION {
-            reclaiming.notes.retain(|id, _| reclaiming.returned.iter().any(|it| it.1 == *id));
+        if reclaiming.forgotten != forgotten {
+            // Otherwise each member that is forgotten for good would leave its notes for ever.
+            reclaiming.losses.retain(|(_, dot), _| self.reclaimed.contains(*dot));
         }
         reclaiming.absent_since = absent_since;
         reclaiming.stable = stable;
         reclaiming.forgotten = forgotten;
+        reclaiming.age_losses(self.time);
+    }
+
+    /// See [`Table::forgotten_members`](crate::Table::forgotten_members).
+    pub fn forgotten_members(&self) -> &[ForgottenMember] {
+        &self.owners.leases.reclaiming.forgotten
+    }
+
+    /// See [`Table::may_have_lease_from`](crate::Table::may_have_lease_from).
+    pub fn may_have_lease_from(&self, time: Millis) -> bool {
+        self.owners.leases.leases.values().any(|state| state.is_exposed(time))
     }
 
     /// Returns a lease that is revoked, and still has entries.
@@ -86,7 +89,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns a lease whose term ended at least `max_drift` ago, and that still has its grant.
     pub fn next_timed_out_lease(&self, max_drift: u64) -> Option<LeaseId> {
-        let ended = self.lease_time().0.checked_sub(max_drift)?;
+        let ended = self.expiry_time().0.checked_sub(max_drift)?;
         self.owners.leases.first_due(LeasePhase::TimedOut, ended)
     }
 
@@ -236,7 +239,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the stored term of a lease is not over, with or without the grant.
     pub fn is_term_running(&self, id: LeaseId) -> bool {
-        self.owners.leases.leases.get(&id).is_some_and(|state| self.lease_time() < state.until)
+        self.owners.leases.leases.get(&id).is_some_and(|state| self.expiry_time() < state.until)
     }
 
     /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.
@@ -269,13 +272,8 @@ impl<S: Store> Replica<S> {
         reclaiming.given_up += u64::from(absent_lacks);
         let may_be_lost =
             absent_lacks || is_record && forgotten.any(|it| !it.confirmed.covers(dot));
-        if !may_be_lost || dot.origin != self.me {
-            return;
-        }
-        if reclaiming.notes.len() < MAX_NOTES || reclaiming.notes.contains_key(&id) {
-            reclaiming.notes.entry(id).or_default().insert(dot.seq);
-        } else {
-            reclaiming.given_up += u64::from(!absent_lacks);
+        if may_be_lost {
+            self.note_possible_loss(id, dot);
         }
     }
 
@@ -288,27 +286,6 @@ impl<S: Store> Replica<S> {
     /// returned `reclaims`.
     pub fn may_have_reclaimed_since(&self, id: LeaseId, reclaims: u64) -> bool {
         self.owners.leases.leases.get(&id).is_none_or(|state| state.last_reclaim > reclaims)
-    }
-
-    /// Returns the next live lease that returned at least `grace` milliseconds ago without a record
-    /// that this process wrote. Call this only while no sync is due.
-    pub fn take_lease_with_lost_record(&mut self, grace: u64) -> Option<LeaseId> {
-        let now = self.expiry_time();
-        let index = &mut self.owners.leases;
-        let reclaiming = &mut index.reclaiming;
-        loop {
-            reclaiming.returned.front().filter(|(at, _)| now.0.abs_diff(at.0) >= grace)?;
-            let (_, id) = reclaiming.returned.pop_front()?;
-            // A lease that has timed out again keeps its note for its next return.
-            if !index.visible.contains(id.owner()) {
-                continue;
-            }
-            let noted = reclaiming.notes.remove(&id).unwrap_or_default();
-            if noted.iter().any(|seq| self.reclaimed.contains(Dot { origin: self.me, seq })) {
-                reclaiming.given_up += 1;
-                return Some(id);
-            }
-        }
     }
 
     /// Returns the number of records that were reclaimed since the last call although they may
