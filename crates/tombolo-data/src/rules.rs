@@ -10,9 +10,10 @@ use tombolo_core::{Consistency, Declaration, Evict, Kind, Millis, OwnerDown, Pol
 pub struct Rules {
     /// True if the table can have collections and counters.
     pub has_collections: bool,
-    /// The reason for the lack of collections.
+    /// The reason why the table takes no new collections.
     ///
-    /// Invariant: `strings_only.is_none() == has_collections`.
+    /// Invariant: `strings_only.is_some() || has_collections`. Both are true in a table with a
+    /// default TTL: see [`Declaration::shows_collections`].
     pub strings_only: Option<StringsOnly>,
     /// True if the table is a bag, and one transaction reaches all its keys.
     pub is_bag: bool,
@@ -44,7 +45,7 @@ impl Rules {
     /// Returns the rules of a table with this declaration.
     pub fn of(declaration: &Declaration) -> Rules {
         Rules {
-            has_collections: declaration.takes_collections(),
+            has_collections: declaration.shows_collections(),
             strings_only: StringsOnly::of(declaration),
             is_bag: declaration.kind == Kind::Bag,
             keeps_copies: declaration.kind == Kind::Bag

@@ -199,6 +199,11 @@ impl<'a> Piece<'a> {
         }
     }
 
+    /// Returns the saved value, if the key is a string.
+    pub fn string(&self) -> Option<&'a [u8]> {
+        if let Content::String(value) = self.content { Some(value) } else { None }
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector takes any size");
     }
@@ -277,9 +282,12 @@ impl Item<'_> {
 ///
 /// [`TransactionError`]. [`TransactionError::WrongType`] also stands for bytes that are no pieces.
 pub fn restore(transaction: &mut Transaction<'_>, pieces: &[u8]) -> Result<(), TransactionError> {
-    let default_ttl = transaction.start.rules.ttl.take();
+    let rules = transaction.start.rules;
+    transaction.start.rules.ttl = None;
+    // A table with a default TTL can contain collections, so its backup can too.
+    transaction.start.rules.strings_only.take_if(|_| rules.has_collections);
     let result = write_pieces(transaction, pieces);
-    transaction.start.rules.ttl = default_ttl;
+    transaction.start.rules = rules;
     result
 }
 

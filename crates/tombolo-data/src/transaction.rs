@@ -412,6 +412,11 @@ impl<'a> Transaction<'a> {
     ) -> R {
         let now = self.start.now;
         self.lookups += 1;
+        if !self.revoked_leases().is_empty()
+            && let Some(shown) = self.read_after_revocation(record)
+        {
+            return look(shown.as_ref().map(Entry::as_ref));
+        }
         if let Some(written) = self.writes.as_ref().and_then(|writes| writes.entry(record)) {
             return look(written.filter(|entry| entry.is_visible(now)));
         }
@@ -510,9 +515,10 @@ impl<'a> Transaction<'a> {
         if kind != Kind::Delete && writes.bytes() > room {
             return Err(TransactionError::MemoryFull);
         }
-        let is_put = kind != Kind::Delete;
+        // A default TTL would expire each record of a collection by itself.
+        let gets_ttl = kind != Kind::Delete && !is_part;
         let expires =
-            if is_put { self.start.rules.expiry(expires, self.start.now) } else { expires };
+            if gets_ttl { self.start.rules.expiry(expires, self.start.now) } else { expires };
         writes.set(record, is_part, kind, value, expires);
         if self.bag.is_some() {
             self.note_bag_write(record);
@@ -542,8 +548,10 @@ impl<'a> Transaction<'a> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
+        let exists = || self.records.collection(part.key, self.start.now).is_some();
         match self.start.rules.strings_only {
             None => {}
+            Some(_) if self.takes_collections() && exists() => {}
             Some(_) if self.start.rules.is_bag => return Err(TransactionError::OnlySets),
             Some(cause) => return Err(TransactionError::OnlyStrings(cause)),
         }

@@ -10,7 +10,9 @@
 
 use std::time::Duration;
 
+pub(crate) use tombolo::raw::DATABASE_NUMBERS as NUMBERS;
 use tombolo::raw::RawTable;
+use tombolo::status::Risk;
 use tombolo::{Consistency, CreateError, Declaration, Evict, Node};
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::OWN_TABLES;
@@ -19,8 +21,6 @@ use crate::declare::{PATIENCE, declare};
 
 /// Name of the table that clients select as database 0.
 pub(crate) const DEFAULT_TABLE: &str = "default";
-/// Table of the assigned database numbers. Its keys are numbers, and its values are table names.
-pub(crate) const NUMBERS: &str = "tombolo:databases";
 /// Table of the settings that all nodes share, under their names in Redis.
 pub(crate) const SETTINGS: &str = "tombolo:settings";
 /// Table of the users and their rights.
@@ -116,6 +116,30 @@ pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
     let given = given.and_then(|name| String::from_utf8(name.to_vec()).ok());
     // Rights in a numbered database must never reach the users, however the record got there.
     given.filter(|name| !name.starts_with(OWN_TABLES))
+}
+
+/// Returns a risk for each default table that has keys, although another table has its number.
+///
+/// For example, node A creates `rooms` with the number 4, while a client writes to database 4 on
+/// the other side of a partition. After the heal, that write is in `db4`, and `SELECT 4` gives
+/// `rooms`. The keys cannot move by themselves, because `rooms` may be of another kind.
+pub(crate) fn hidden_databases(node: &Node) -> impl Iterator<Item = Risk> {
+    (1..DATABASES).filter_map(|number| {
+        let default = usual_name(number);
+        let owner = table_name(node, number);
+        node.raw_table(&default).filter(|table| owner != default && !table.is_empty())?;
+        Some(Risk {
+            name: "hidden_database".to_owned(),
+            danger: format!(
+                "Database {number} is the table {owner}, so its clients do not see the keys of \
+                 {default}."
+            ),
+            remedy: format!(
+                "Read the keys after `SELECT {default}`, and write those that you need to {owner}. \
+                 Then run `tombolo drop {default}`."
+            ),
+        })
+    })
 }
 
 /// A table that a client has selected.

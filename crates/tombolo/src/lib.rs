@@ -91,6 +91,7 @@ pub mod testing {
 #[cfg(feature = "raw")]
 pub mod raw {
     pub use crate::backup::capture::{TableCapture, TableExport};
+    pub use crate::backup::database_numbers::DATABASE_NUMBERS;
     pub use crate::backup::function_texts::FUNCTION_TEXTS;
     pub use crate::backup::tally::Tally;
     pub use crate::builder::data_dir::check_data_dir;

@@ -19,7 +19,7 @@ pub struct Declaration {
     pub kind: Kind,
     /// The rule for concurrent writes of one key.
     pub policy: Policy,
-    /// The visibility of records whose owner is down.
+    /// The visibility of records whose owner is down. It cannot be altered.
     pub owner_down: OwnerDown,
     /// The rule for islands that meet again after a network split.
     pub merge: Merge,
@@ -252,13 +252,22 @@ impl Declaration {
 
     /// Returns true if the table can have hashes, sets, sorted sets, lists and counters that merge.
     pub fn takes_collections(&self) -> bool {
+        self.shows_collections() && self.ttl.is_none()
+    }
+
+    /// Returns true if the collections that the table contains can be used.
+    ///
+    /// A table with a default TTL takes no new collections, but it can contain some. For example,
+    /// node A sets the TTL while node B, on the other side of a partition, writes a hash. That hash
+    /// stays usable. A strict table has no such race, because its log orders both changes.
+    pub fn shows_collections(&self) -> bool {
         self.kind == Kind::Set
             && self.encoding == Encoding::Bytes
             // Only the policy `newest` keeps values that the writer of a delete or of a sum had not
             // seen.
             && (self.policy == Policy::Newest || self.is_strict())
             && self.owner_down == OwnerDown::Keep
-            && self.ttl_millis().is_none()
+            && (self.ttl.is_none() || !self.is_strict())
     }
 
     /// Returns true for `consistency=strict`.
@@ -335,12 +344,14 @@ impl Declaration {
         Ok(())
     }
 
-    /// True if this declaration can be altered to `other`: kind, encoding and second key stay the
-    /// same, and both are strict or neither.
+    /// True if this declaration can be altered to `other`: kind, encoding, second key and
+    /// `owner_down` stay the same, and both are strict or neither. Two nodes whose declarations
+    /// differ in one of these do not replicate the table, so neither replaces the other.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
             && self.is_strict() == other.is_strict()
             && self.encoding == other.encoding
+            && self.owner_down == other.owner_down
             && self.policy.per() == other.policy.per()
     }
 

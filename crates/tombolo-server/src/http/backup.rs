@@ -24,9 +24,12 @@ use super::response::{self, Answer, ApiError, bad};
 use super::rights::Caller;
 use super::stream::stream;
 use super::view::{RestoreQuery, RestoreView, RestoringView, TableQuery};
-use crate::databases::{NUMBERS, SETTINGS, USERS, table_name, usual_name, usual_number};
+use crate::databases::{
+    NUMBERS, SETTINGS, USERS, table_name, table_names, usual_name, usual_number,
+};
 use crate::declare::TableSpec;
 use crate::operate::{self, OperationError};
+use crate::resp::{self, create::create_exactly};
 use crate::strict;
 
 /// Bytes of a backup by which the progress of its restore advances.
@@ -37,12 +40,10 @@ pub(super) async fn backup(Extension(mut caller): Extension<Caller>, request: Re
     let state = &caller.state;
     let query: TableQuery = query_of(request.uri())?;
     let advance = progress_of(&request);
-    if let Some(name) = &query.table {
-        // Only checks that the table exists: a backup of an unknown table would be an empty file.
-        operate::table(&state.node, name)?;
-    }
+    // A backup of an unknown table would be an empty file.
+    let only = query.table.as_ref().map(|name| operate::table(&state.node, name)).transpose()?;
     let place = state.backups.take()?;
-    if query.table.is_none() {
+    if only.is_none_or(|table| table.is_strict()) {
         strict::record_numbers(&state.node).await?;
     }
     let backup = state.node.backup(query.table.as_deref()).await;
@@ -137,8 +138,44 @@ pub(super) async fn restore(Extension(mut caller): Extension<Caller>, request: R
     }
     // A dry run has not written the numbers of the backup.
     let restored = tables.iter().filter(|_| !dry_run);
-    let warnings = restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
+    let mut warnings: Vec<_> =
+        restored.filter_map(|table| warn_of_hidden_keys(&state.node, table)).collect();
+    warnings.extend(assign_numbers(&caller, &tables, dry_run).await);
     Ok(response::ok(&RestoreView { dry_run, tables, down, users_kept, warnings }))
+}
+
+/// Gives a table that was restored alone its saved database number. Returns a warning for each
+/// number that the table does not get.
+///
+/// This follows the rules of `TOMBOLO CREATE … INDEX`, so it takes no number that is in use.
+/// A table that has a number already keeps it, and gets no other.
+async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool) -> Vec<String> {
+    let node = &caller.state.node;
+    let server = caller.state.settings.activity.server();
+    // A program that embeds the node may have no Redis port.
+    let defaults = resp::Settings::default();
+    let settings = server.as_ref().map_or(&defaults, |server| &server.settings);
+    let owners = table_names(node);
+    let mut warnings = Vec::new();
+    for table in tables.iter().filter(|it| it.refused.is_none() && !owners.contains(&it.name)) {
+        let name = &table.name;
+        for &number in table.numbers.iter().filter(|number| (1..DATABASES).contains(*number)) {
+            let assigned = match node.raw_table(name).filter(|_| !dry_run) {
+                Some(restored) => {
+                    let declaration = restored.declaration();
+                    create_exactly(node, settings, name, &declaration, Some(number)).await
+                }
+                None => strict::check_free(node, number, name),
+            };
+            if let Err(error) = assigned {
+                warnings.push(format!(
+                    "{name} is database {number} in the backup, but {error}. To give the table \
+                     that number later, repeat the restore"
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 /// Returns true if the backup has keys of a table that have not expired.

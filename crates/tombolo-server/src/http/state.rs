@@ -74,6 +74,7 @@ impl ApiState {
         if let Some(tls) = &self.settings.tls {
             status.certificates.extend(tombolo_tls::statuses("clients", tls.ends()));
         }
+        status.risks.extend(crate::databases::hidden_databases(&self.node));
         status.risks.extend(uses::risks(&self.node));
         status
     }

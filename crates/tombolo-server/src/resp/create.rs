@@ -63,7 +63,7 @@ pub(super) async fn prepared(node: &Node, spec: &TableSpec) -> Result<Declaratio
 }
 
 /// Does the same as [`create`] for a declaration whose policy needs no further preparation.
-pub(super) async fn create_exactly(
+pub(crate) async fn create_exactly(
     node: &Node,
     settings: &Settings,
     name: &str,

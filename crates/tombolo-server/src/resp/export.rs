@@ -105,15 +105,35 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
             Some(number) if !table.is_typed() => {
                 let twice = |it| format!("database {it}: its table {name} is database {number}");
                 left_out.extend(numbers.map(twice));
+                if table.hides_collections() {
+                    let note = "the collections that its policy hides; see `tombolo check`";
+                    left_out.push(format!("table {name}: {note}"));
+                }
                 numbered.push((number, table.clone()));
             }
-            _ if name.starts_with(OWN_TABLES) || table.is_empty() => {}
+            _ if name.starts_with(OWN_TABLES) || !has_visible_records(&table) => {}
             _ if !table.is_typed() => left_out.push(format!("table {name}: it has no number")),
             _ => left_out.push(format!("table {name}: Redis clients cannot use it")),
         }
     }
     numbered.sort_by_key(|(number, _)| *number);
     (numbered, left_out)
+}
+
+/// Returns true if readers see a record of the table. A table may also store records that have
+/// expired, or whose lease or node is gone.
+fn has_visible_records(table: &RawTable) -> bool {
+    let mut is_found = false;
+    let mut cursor = 0;
+    loop {
+        cursor = match table.takes_collections() {
+            true => table.look(|at| at.scan(cursor, 1, |_| is_found = true)),
+            false => table.scan(cursor, 1, |_, _| is_found = true),
+        };
+        if is_found || cursor == 0 {
+            return is_found;
+        }
+    }
 }
 
 /// Returns the error reply for tables that cannot be captured.

@@ -8,7 +8,7 @@ use tombolo_redis::DATABASES;
 
 use super::policies;
 use super::shared::Shared;
-use crate::databases::usual_name;
+use crate::databases::{hidden_databases, usual_name};
 
 /// Interval at which the settings are compared with the cluster.
 const CHECK: Duration = Duration::from_secs(1);
@@ -36,18 +36,11 @@ pub(super) async fn warn(shared: &Shared) {
 
 fn of_databases(shared: &Shared) -> Vec<String> {
     let policy = shared.settings.maxmemory_policy.filter(|_| shared.has_set_policy.load(Relaxed));
-    let mut found = Vec::new();
+    let hidden = hidden_databases(&shared.node);
+    let mut found: Vec<String> = hidden.map(|it| format!("{} {}", it.danger, it.remedy)).collect();
     for number in 0..DATABASES {
         let Some(table) = shared.node.raw_table(&usual_name(number)) else { continue };
-        let owner = shared.table_name(number);
-        if owner != table.name() {
-            if !table.is_empty() {
-                let default = table.name();
-                found.push(format!(
-                    "database {number} is the table {owner}, so its clients do not see the keys \
-                     of {default}; read them after `SELECT {default}`, and then drop that table"
-                ));
-            }
+        if shared.table_name(number) != table.name() {
             continue;
         }
         let declared = table.declaration();

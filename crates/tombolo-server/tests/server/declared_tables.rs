@@ -184,10 +184,10 @@ fn a_declared_table_gets_its_lua_function_when_that_is_loaded() {
 }
 
 /// Restores a backup through the HTTP port, and returns the answer.
-fn restore_by_http(server: &Server, file: &[u8], exact: bool) -> Value {
+fn restore_by_http(server: &Server, file: &[u8], query: &str) -> Value {
     let mut client = Client::connect(server.http);
     client.send(format!(
-        "POST /api/v1/restore?exact={exact} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\
+        "POST /api/v1/restore?{query} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\
          Content-Length: {}\r\n\r\n",
         server.http,
         file.len()
@@ -214,13 +214,13 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
     let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));
     let [mut of_codes, mut of_other] = [5, 6].map(|number| fleet.database("n1", number));
 
-    let answer = restore_by_http(&fleet["n1"], &file, false);
+    let answer = restore_by_http(&fleet["n1"], &file, "exact=false");
     assert_eq!(owners(), ["rooms", "codes", "other"]);
     let warnings = answer["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(warnings[0].as_str().unwrap().starts_with("database 6 is the table other"));
 
-    let answer = restore_by_http(&fleet["n1"], &file, true);
+    let answer = restore_by_http(&fleet["n1"], &file, "exact=true");
     assert_eq!(owners(), ["rooms", "codes", "db6"]);
     assert_eq!(answer["warnings"], json!([]));
     assert_eq!(fleet.database("n1", 6).call("get k"), "saved");
@@ -228,4 +228,45 @@ fn a_restore_takes_a_number_only_for_saved_keys_and_hides_none_silently() {
     of_other.expect_end();
     of_codes.ask("set k v", "+OK|");
     assert_eq!(fleet.database("n1", 5).call("get k"), "v");
+}
+
+/// Makes a backup through the HTTP port, which also saves the numbers of strict tables.
+fn backup_by_http(server: &Server, query: &str) -> Vec<u8> {
+    let mut client = Client::connect(server.http);
+    client.send(format!("GET /api/v1/backup?{query} HTTP/1.0\r\nHost: {}\r\n\r\n", server.http));
+    let mut answer = Vec::new();
+    client.stream.read_to_end(&mut answer).unwrap();
+    answer.split_off(answer.windows(4).position(|it| it == b"\r\n\r\n").unwrap() + 4)
+}
+
+#[apply(simulated)]
+fn a_table_that_is_restored_alone_gets_its_number_if_that_is_free() {
+    for options in ["ttl 3600000", "consistency strict", "policy lua(union)"] {
+        for (saved, restored) in [("table=t", "exact=true"), ("", "table=t")] {
+            let mut fleet = Fleet::new("n1");
+            let mut admin = fleet["n1"].connect();
+            crate::deciding::load(&mut admin, crate::deciding::UNION);
+            insist(&mut admin, &format!("tombolo create t {options} index 4"));
+            admin.ask("tombolo create unwanted index 6", "+OK|");
+            fleet.database("n1", 4).ask("set k saved", "+OK|");
+            let file = backup_by_http(&fleet["n1"], saved);
+            fleet.stop("n1");
+            fleet.wipe("n1");
+            fleet.start("n1");
+            let mut operator = fleet["n1"].connect();
+            insist(&mut operator, "tombolo create other index 5");
+            operator.ask("tombolo create newer index 4", "+OK|");
+            let owners = || [4, 5, 6].map(|number| table_of(&fleet, "n1", number));
+
+            for query in [&format!("{restored}&dry_run=true"), restored] {
+                let warnings = restore_by_http(&fleet["n1"], &file, query)["warnings"].to_string();
+                assert!(warnings.contains("database 4 is the table newer"), "{warnings}");
+                assert_eq!(owners(), ["newer", "other", "db6"]);
+            }
+            operator.ask("tombolo drop newer", "+OK|");
+            assert_eq!(restore_by_http(&fleet["n1"], &file, restored)["warnings"], json!([]));
+            assert_eq!(owners(), ["t", "other", "db6"]);
+            assert_eq!(fleet.database("n1", 4).call("get k"), "saved");
+        }
+    }
 }

@@ -560,3 +560,51 @@ fn an_export_has_the_expiries_of_a_default_ttl() {
     assert_eq!(content.database(5), ["k=ada,bob"]);
     assert_eq!((content.left_out.len(), content.warnings.len()), (0, 0));
 }
+
+#[test]
+fn a_table_without_a_number_is_left_out_only_if_readers_see_a_record() {
+    let (server, mut client) = server();
+    let tables =
+        [("online", "set", "owner_down hide"), ("rooms", "sadd", "kind bag owner_down hide")];
+    for (name, write, options) in tables {
+        client.ask(&format!("tombolo create {name} {options}\r\nselect {name}"), "+OK|+OK|");
+        let lease = client.call("tombolo lease grant 3600000");
+        let lease = lease.as_str().unwrap();
+        // The table stores the grant of the lease, which readers do not see.
+        assert_eq!(export(&mut server.connect()).left_out, [""; 0]);
+        client.call(&format!("tombolo with {lease} {write} ada here"));
+        let note = format!("table {name}: it has no number");
+        assert_eq!(export(&mut server.connect()).left_out, [note]);
+        client.ask(&format!("tombolo lease revoke {lease}"), ":1|");
+        assert_eq!(export(&mut server.connect()).left_out, [""; 0]);
+    }
+    client.ask("tombolo create hashes\r\nselect hashes\r\nhset h f v", "+OK|+OK|:1|");
+    assert_eq!(export(&mut server.connect()).left_out, ["table hashes: it has no number"]);
+}
+
+#[test]
+fn the_hidden_records_of_a_node_that_is_down_do_not_count_as_left_out() {
+    let (servers, mut clients) = declared("owner_down hide");
+    clients[1].ask("set k v", "+OK|");
+    until("n1 has the key", || clients[0].call("exists k") == 1);
+    cut(&servers);
+    until("the key is hidden", || clients[0].call("exists k") == 0);
+    assert!(!servers[0].node.raw_table("t").unwrap().is_empty());
+    assert_eq!(export(&mut servers[0].connect()).left_out, [""; 0]);
+}
+
+#[test]
+fn an_export_has_or_names_a_hash_that_raced_with_an_alteration() {
+    for (options, is_shown) in [("ttl 3600000", true), ("policy last_writer_wins", false)] {
+        let (servers, mut clients) = declared("index 4");
+        cut(&servers);
+        clients[0].ask(&format!("tombolo alter t {options}"), "+OK|");
+        clients[1].ask("hset h f v", ":1|");
+        heal(&servers);
+        whole(&servers);
+        until("n1 has the hash", || !servers[0].node.raw_table("t").unwrap().is_empty());
+        let content = export(&mut servers[0].connect());
+        assert_eq!(content.keys.contains_key(&(4, "h".into())), is_shown);
+        assert_eq!(content.left_out.is_empty(), is_shown, "{:?}", content.left_out);
+    }
+}

@@ -34,6 +34,36 @@ fn renew(client: &mut Client, id: &str, seconds: u64) {
     }
 }
 
+#[test]
+fn pipelined_revocations_travel_to_the_leader_in_batches() {
+    const USERS: u64 = 300;
+    let (servers, [mut leader, mut follower]) = declared(&format!("{HIDES} consistency ordered"));
+    let kept = grant(&mut follower, 600_000);
+    let mut commands = String::new();
+    for user in 0..USERS {
+        let id = grant(&mut follower, 600_000);
+        follower.ask(&format!("tombolo with {id} set user:{user} here"), "+OK|");
+        commands += &format!("tombolo lease revoke {id}\r\ntombolo lease renew {kept}\r\n");
+    }
+    let table = servers[0].node.raw_table("t").unwrap();
+    let mut count_writes = || {
+        leader.ask("set marker 1", "+OK|");
+        table.last_write(b"marker").unwrap().sequence()
+    };
+    let before = count_writes();
+    follower.send(commands + "exists user:0 user:299\r\n");
+    for _ in 0..USERS {
+        assert_eq!(follower.reply(), 1);
+        assert_eq!(follower.reply(), 600_000);
+    }
+    assert_eq!(follower.reply(), 0);
+    // Each revocation deletes a grant and a term. A batch writes the term of `kept` only once.
+    let renewals = count_writes() - before - 2 * USERS;
+    assert!(renewals < USERS / 3, "{renewals} batches");
+    follower.ask(&format!("tombolo lease revoke {kept}"), ":1|");
+    until("only the marker is stored", || servers.iter().all(|it| stored(it) == 1));
+}
+
 #[apply(simulated)]
 fn records_last_as_long_as_their_lease_and_leave_nothing() {
     for consistency in ["eventual", "ordered"] {
@@ -285,6 +315,80 @@ fn a_withdrawal_during_a_partition_spares_the_copies_of_other_owners() {
 }
 
 #[apply(simulated)]
+fn a_withdrawal_beats_a_concurrent_expire_of_a_member_with_several_copies() {
+    let script = "eval \"return redis.call('expire', KEYS[1], 500)\" 1 lobby";
+    for expire in ["expire lobby 500", script] {
+        let (servers, [mut one, mut two]) = declared(ROOMS);
+        let leases = [(); 2].map(|()| grant(&mut one, 600_000));
+        for id in &leases {
+            one.call(&format!("tombolo with {id} sadd lobby ada bob"));
+        }
+        cut(&servers);
+        one.ask(&format!("tombolo with {} srem lobby ada", leases[0]), ":1|");
+        one.ask(&format!("tombolo with {} srem lobby bob", leases[1]), ":1|");
+        assert_eq!(insist(&mut two, expire), 1);
+        heal(&servers);
+        for client in [&mut one, &mut two] {
+            until("the expiry has arrived", || client.call("ttl lobby").as_i64() > Some(0));
+            assert_eq!(client.call("smembers lobby"), json!(["ada", "bob"]));
+        }
+        one.ask(&format!("tombolo lease revoke {}", leases[1]), ":1|");
+        for client in [&mut one, &mut two] {
+            shows(client, "smembers lobby", json!(["bob"]));
+        }
+    }
+}
+
+#[apply(simulated)]
+fn a_transaction_does_not_see_the_records_of_a_lease_that_it_has_revoked() {
+    let of_bag = (
+        ROOMS,
+        ["sadd a x y", "sadd b x", "sadd a z"],
+        "scard a|srandmember a|sscan a 0|sismember a y|sismember a z|exists b|dbsize|keys *",
+        json!([1, "x", ["0", ["x"]], 0, 0, 0, 1, ["a"]]),
+    );
+    let of_strings = (
+        HIDES,
+        ["set b x", "set c 7", "set d x"],
+        "mget b d|exists b|dbsize|keys *|randomkey|del b|expire d 9|incr c",
+        json!([[null, null], 0, 1, ["a"], "a", 0, 0, 1]),
+    );
+    for (table, [first, second, third], reads, expected) in [of_bag, of_strings] {
+        let (_servers, [mut one, mut two]) = declared(table);
+        let id = grant(&mut two, 600_000);
+        two.call(if table == ROOMS { "sadd a x" } else { "set a x" });
+        two.call(&format!("tombolo with {id} {first}"));
+        two.call(&format!("tombolo with {id} {second}"));
+        two.ask("multi", "+OK|");
+        let write = format!("tombolo with {id} {third}");
+        let revoke = format!("tombolo lease revoke {id}");
+        for line in [write.as_str(), "keys *", revoke.as_str()].into_iter().chain(reads.split('|'))
+        {
+            two.ask(line, "+QUEUED|");
+        }
+        assert_eq!(json!(two.call("exec").as_array().unwrap()[3..]), expected);
+        shows(&mut one, "exists a b d", json!(1));
+    }
+}
+
+#[apply(simulated)]
+fn a_script_sees_the_sibling_that_its_revocation_uncovers() {
+    let (servers, [mut one, mut two]) = declared(HIDES);
+    let id = grant(&mut two, 600_000);
+    cut(&servers);
+    one.ask("set k older", "+OK|");
+    sleep(Duration::from_millis(100));
+    two.ask(&format!("tombolo with {id} set k newer"), "+OK|");
+    heal(&servers);
+    shows(&mut one, "get k", json!("newer"));
+    until("both values are there", || !two.call("tombolo siblings k")[1].is_null());
+    let script = "redis.call('tombolo', 'lease', 'revoke', ARGV[1]) \
+        return {redis.call('get', 'k'), redis.call('dbsize')}";
+    assert_eq!(insist(&mut two, &format!("eval \"{script}\" 0 {id}")), json!(["older", 1]));
+    shows(&mut one, "get k", json!("older"));
+}
+
+#[apply(simulated)]
 fn a_script_withdraws_only_the_copy_of_its_lease() {
     let (_servers, [mut one, mut two]) = declared(ROOMS);
     let [first, second] = [(); 2].map(|()| grant(&mut one, 600_000));
@@ -345,8 +449,6 @@ fn a_lease_is_bound_to_its_table() {
         client.ask(&format!("select {name}"), "+OK|");
         assert!(ids.insert(grant(&mut client, 1_000)));
     }
-    client.refused("tombolo alter a owner_down keep", &["has leases"]);
-    until("the lease has ended", || client.call("tombolo alter a owner_down keep") == "OK");
 }
 
 #[apply(simulated)]

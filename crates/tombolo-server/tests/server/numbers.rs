@@ -152,6 +152,15 @@ fn the_writes_of_a_node_that_was_cut_off_stay_in_the_default_table() {
     until("db4 has the key", || read(&fleet, "n1", "db4", "k") == "v");
     assert_eq!(fleet.database("n3", 4).call("get k"), Value::Null);
     fleet["n3"].connect().ask(ROOMS, "+OK|");
+
+    let risks = |name: &str| web::get(fleet[name].http, "/api/v1/status").1["risks"].to_string();
+    for name in NODES {
+        until("the operator is told", || risks(name).contains("`SELECT db4`"));
+    }
+    fleet["n2"].connect().ask("tombolo drop db4", "+OK|");
+    until("the risk has ended", || !risks("n1").contains("hidden_database"));
+    fleet.database("n1", 4).ask("set k copied", "+OK|");
+    assert_eq!(read(&fleet, "n2", "rooms", "k"), "copied");
 }
 
 #[apply(simulated)]

@@ -30,6 +30,7 @@
 //! ```
 
 pub(crate) mod capture;
+pub(crate) mod database_numbers;
 mod format;
 pub(crate) mod function_texts;
 mod report;

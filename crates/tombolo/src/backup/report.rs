@@ -38,6 +38,11 @@ pub struct RestoredTable {
     /// [`RestoreOptions::adopt_owned`](super::RestoreOptions::adopt_owned).
     #[serde(default)]
     pub owned: u64,
+    /// The database numbers that the backup has for the table, in a restore of one table. They are
+    /// for Redis clients: a daemon assigns them, and [`Node::restore`](crate::Node::restore) does
+    /// not.
+    #[serde(default)]
+    pub numbers: Vec<u8>,
     /// Reason why the table was skipped: it is declared differently here.
     pub refused: Option<String>,
     /// Both policies, if the table has another one than in the backup. The table keeps its own.

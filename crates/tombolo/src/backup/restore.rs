@@ -5,12 +5,14 @@
 //! compares each saved key with the table, and writes the keys that differ. Deletes wait until the
 //! whole file has arrived, so that a truncated file deletes nothing.
 //!
-//! Two kinds of tables are special:
+//! Three kinds of tables are special:
 //!
 //! - The records of a table with `owner_down=hide` are left alone: see
 //!   [`RestoreOptions::adopt_owned`].
 //! - The texts of Lua functions go with the tables that name them: see `function_texts`.
+//! - The database numbers go with their tables too: see `database_numbers`.
 
+use super::database_numbers::{DATABASE_NUMBERS, parse_number};
 use super::format::{self, Header, Item};
 use super::function_texts::{FUNCTION_TEXTS, RestoredTexts, completes};
 use super::report::{RestoreError, Restored, RestoredTable};
@@ -71,6 +73,8 @@ pub struct Restore {
     /// The tables of the backup by their numbers. `None` for those that were not asked for.
     targets: Vec<Option<Target>>,
     texts: RestoredTexts,
+    /// The position of [`DATABASE_NUMBERS`] in the backup, if its records are only reported.
+    reported_numbers: Option<usize>,
     /// Tables and keys that an exact restore does not delete, although the backup lacks them.
     spared_keys: Vec<(String, Vec<u8>)>,
     /// Names of the nodes that were linked when the restore began.
@@ -209,11 +213,20 @@ impl Restore {
                     self.texts.unopened = Some((self.targets.len(), table));
                     self.targets.push(None);
                 }
+                Item::Table(table)
+                    if table.name == DATABASE_NUMBERS && self.is_of_other_table() =>
+                {
+                    self.reported_numbers = Some(self.targets.len());
+                    self.targets.push(None);
+                }
                 Item::Table(table) if self.wants(&table.name) => {
                     let target = self.open(table).await?;
                     self.targets.push(Some(target));
                 }
                 Item::Table(_) => self.targets.push(None),
+                Item::Piece(number, piece, _) if self.reported_numbers == Some(number) => {
+                    self.report_number(&piece);
+                }
                 Item::Piece(number, piece, encoded) => {
                     self.open_texts().await?;
                     self.take_piece(number, &piece, encoded).await?;
@@ -229,6 +242,23 @@ impl Restore {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the restore or the backup is of one table, and that table is not
+    /// [`DATABASE_NUMBERS`]. Call this when the declaration of [`DATABASE_NUMBERS`] arrives.
+    fn is_of_other_table(&self) -> bool {
+        let has_one_table = self.header.as_ref().is_some_and(|header| !header.has_all_tables);
+        has_one_table && !self.targets.is_empty()
+            || self.options.only.as_ref().is_some_and(|only| only != DATABASE_NUMBERS)
+    }
+
+    /// Adds a saved database number to the report of its table, if that table is being restored.
+    fn report_number(&mut self, piece: &Piece<'_>) {
+        let Some((number, name)) = parse_number(piece) else { return };
+        let mut reports = self.targets.iter_mut().flatten().map(|target| &mut target.report);
+        if let Some(report) = reports.find(|report| report.name.as_bytes() == name) {
+            report.numbers.push(number);
+        }
     }
 
     /// Passes a piece to the table with this number, unless the piece is not to be restored.
@@ -419,6 +449,7 @@ impl Node {
             is_feeding: false,
             targets: Vec::new(),
             texts: RestoredTexts::default(),
+            reported_numbers: None,
             spared_keys: Vec::new(),
             up: self.engine().mesh().links().iter().map(|link| link.peer.name.clone()).collect(),
         }

@@ -1,6 +1,7 @@
 //! Making a backup.
 
 use super::capture::{BackupError, TableCapture};
+use super::database_numbers::{DATABASE_NUMBERS, saved_numbers};
 use super::format::{self, Header};
 use super::function_texts::{FUNCTION_TEXTS, saved_text};
 use crate::clock::now;
@@ -94,7 +95,8 @@ impl Node {
     /// be written meanwhile. The call waits until no transaction holds one of the tables.
     ///
     /// The backup has every write to a strict table that was acknowledged before the call. A backup
-    /// of one table also has the text of that table's Lua function, if this node has the text.
+    /// of one table also has that table's database number, and the text of its Lua function if this
+    /// node has the text.
     ///
     /// # Errors
     ///
@@ -124,20 +126,27 @@ impl Node {
         let mut out = Vec::new();
         let mut writer = Writer::new(Content::Backup, &mut out);
         writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
-        let mut text = None;
+        // The records of other tables that a single table needs.
+        let mut extras = Vec::new();
         for table in &tables {
             let declaration = table.declaration();
             format::write_table(writer.raw(), table.name(), &declaration);
             writer.settle(&mut out);
             if only.is_some() {
-                text = saved_text(self, &declaration.policy);
+                extras.extend(saved_numbers(self, table.name()).map(|it| (DATABASE_NUMBERS, it)));
+                let text = saved_text(self, &declaration.policy);
+                extras.extend(text.map(|(texts, piece)| (FUNCTION_TEXTS, (texts, vec![piece]))));
             }
         }
-        if let Some((declaration, piece)) = text {
-            format::write_table(writer.raw(), FUNCTION_TEXTS, &declaration);
-            format::begin_piece(writer.raw(), tables.len() as u32);
-            writer.raw().extend(piece);
-            writer.settle(&mut out);
+        for (name, (declaration, _)) in &extras {
+            format::write_table(writer.raw(), name, declaration);
+        }
+        for (number, (_, (_, pieces))) in (tables.len() as u32..).zip(extras) {
+            for piece in pieces {
+                format::begin_piece(writer.raw(), number);
+                writer.raw().extend(piece);
+                writer.settle(&mut out);
+            }
         }
         Ok(Backup { writer: Some(writer), sources, out })
     }

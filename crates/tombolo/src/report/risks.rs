@@ -4,7 +4,7 @@ use crate::mesh::profile::Profile;
 use crate::model::memory::mebibytes;
 use crate::table::RawTable;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, Encoding, Kind, MemberState, some_of};
+use tombolo_core::{Consistency, MemberState, some_of};
 use tombolo_status::{FailoverScope, Risk, Status};
 
 /// The profiles of the members that this node has been linked with, and its own, by name.
@@ -37,29 +37,21 @@ pub(crate) fn of(status: &Status, profiles: &Profiles) -> Vec<Risk> {
     found.into_iter().flatten().collect()
 }
 
-/// Names the tables whose configuration hides collections that they contain.
-///
-/// `ALTER` refuses such a configuration, but cannot see beyond a network partition. For example,
-/// one side gives a table a default TTL, while the other side writes a hash to the table.
+/// Names the tables that [hide collections](RawTable::hides_collections).
 pub(crate) fn hidden_collections(tables: &[RawTable]) -> Option<Risk> {
-    let may_hide = |table: &&RawTable| {
-        let declaration = table.declaration();
-        let is_plain_set = declaration.kind == Kind::Set && declaration.encoding == Encoding::Bytes;
-        is_plain_set && !declaration.takes_collections()
-    };
-    let hiding = tables.iter().filter(|it| !it.records().collections().is_empty()).filter(may_hide);
+    let hiding = tables.iter().filter(|table| table.hides_collections());
     let names: Vec<String> = hiding.map(|table| table.name().to_owned()).collect();
     if names.is_empty() {
         return None;
     }
     let danger = format!(
         "These tables contain hashes, sets, sorted sets, lists, streams or counters that their \
-         configuration hides: {}. The collections were written while another node altered the \
+         policy hides: {}. The collections were written while another node altered the \
          table. Clients cannot read or delete them.",
         some_of(&names)
     );
-    let remedy = "Run `tombolo alter TABLE --policy newest --owner-down keep --ttl none`. Move or \
-                  delete the collections before you alter the table again.";
+    let remedy = "Run `tombolo alter TABLE --policy newest`. Move or delete the collections \
+                  before you alter the table again.";
     Some(risk("hidden_collections", danger, remedy))
 }
 

@@ -305,9 +305,22 @@ impl RawTable {
         }
     }
 
-    /// Returns true if the table can have collections: see [`Declaration::takes_collections`].
+    /// Returns true if the table can have collections: see [`Declaration::shows_collections`].
     pub fn takes_collections(&self) -> bool {
         self.rules().has_collections
+    }
+
+    /// Returns true if the table contains collections that its policy hides.
+    ///
+    /// `ALTER` refuses such a policy, but cannot see beyond a network partition. For example, one
+    /// side sets `last_writer_wins`, while the other side writes a hash to the table.
+    pub fn hides_collections(&self) -> bool {
+        if self.takes_collections() || self.records().collections().is_empty() {
+            return false;
+        }
+        // In other kinds of tables, a key may only look like a record of a collection.
+        let policy = tombolo_core::Policy::Newest;
+        Declaration { policy, ..self.declaration() }.shows_collections()
     }
 
     /// Returns the time that is left until `expires`.
@@ -325,7 +338,8 @@ impl RawTable {
     }
 
     /// Returns the number of records: keys that hold a value, or objects of a bag. An expired
-    /// record counts until it is swept, some seconds later.
+    /// record counts until it is swept, some seconds later. This counts what is stored, so it
+    /// includes hidden records, and the two records that each lease has for itself.
     pub fn len(&self) -> usize {
         self.with(|table| table.len())
     }
