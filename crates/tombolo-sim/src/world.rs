@@ -7,7 +7,7 @@ use crate::fault::{Fault, FaultCounts};
 use crate::judge::Judge;
 use crate::leases::{LeaseClients, LeaseModel, lease_of};
 use crate::network::{Channel, Network};
-use crate::oracle::Oracle;
+use crate::oracle::{Op, Oracle};
 use crate::process::Process;
 use crate::requests::Requests;
 use crate::rng::Rng;
@@ -218,14 +218,15 @@ impl World {
         self.procs[me + 1..].iter().any(|other| other.slot == self.procs[me].slot)
     }
 
-    /// Returns true if a table that hides may have removed the records of `owner`. The owner is a
-    /// superseded process, a process that was down while memory was short, or a lease that was
-    /// revoked or hidden on some node.
-    pub(crate) fn may_have_ended(&self, owner: Incarnation) -> bool {
-        match lease_of(owner) {
-            Some(lease) => self.leases.may_be_freed(lease),
-            None => self.is_superseded(owner) || self.leases.down_under_pressure.contains(&owner),
-        }
+    /// Returns true if a table that hides may have removed the value of `op` because of its owner.
+    /// The owner is a revoked lease or a superseded process, or some node has reclaimed this very
+    /// value while the owner was hidden.
+    pub(crate) fn may_have_ended(&self, op: &Op) -> bool {
+        let is_owner_gone = match lease_of(op.owner) {
+            Some(lease) => self.leases.was_revoked(lease),
+            None => self.is_superseded(op.owner),
+        };
+        is_owner_gone || self.leases.was_freed(op.dot)
     }
 
     /// Returns the peers to which the ops of a table are sent.

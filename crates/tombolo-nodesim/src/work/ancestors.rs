@@ -127,14 +127,12 @@ impl Run {
                 sleep(chance::millis(0..500)).await;
                 continue;
             };
-            // A side that has forgotten the writer may have ended the lease.
-            let was_whole = self.cluster.whole_since().is_some_and(|since| since <= sent);
             let Some(found) = self.ask_whole(find).await else {
                 sleep(chance::millis(0..1_500)).await;
                 continue;
             };
             let is_kept = self.cluster.keeps(&writer) && self.cluster.keeps(&by);
-            if was_whole && is_kept && now() + SLACK / 2 < sent + term {
+            if is_kept && now() + SLACK / 2 < sent + term {
                 self.expect(number(&found) == 1, "is missing, though its lease was renewed");
             }
         }

@@ -1,11 +1,10 @@
 //! "A dot that `seen` covers and that is not live is dead, for ever", and rule 9: an expired value
 //! never returns. So a dot that was live on a process and was removed never becomes live there
 //! again, and a tombstone never becomes a value again. Only a reclaimed dot may return (rule 18).
-//! A node reclaims the entries of a timed-out lease without an op, so all of these may return.
-//! So may the hidden records of a process, which a node reclaims under memory pressure.
+//! A node reclaims the entries of a timed-out lease without an op, and so the hidden records of a
+//! process under memory pressure. `leases/model.rs` notes those dots.
 
 use super::{View, Violation};
-use crate::leases::lease_of;
 use crate::sight::Sight;
 use crate::violation::Invariant;
 use crate::world::World;
@@ -19,12 +18,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Result<BTreeMap<Dot, bool
     for (key, entry) in &view.entries {
         let is_value = entry.value.is_some();
         let is_replaced = || view.log.replacers(entry.dot).iter().any(|by| view.has(*by));
-        let owner = entry.as_ref().owner();
-        let may_return = || {
-            view.log.was_reclaimed(entry.dot)
-                || lease_of(owner).is_some()
-                || world.leases.down_under_pressure.contains(&owner)
-        };
+        let may_return = || view.log.was_reclaimed(entry.dot) || world.leases.was_freed(entry.dot);
         let was_gone = truth.is_some_and(|truth| truth.gone.contains(&entry.dot))
             && (!may_return() || is_replaced());
         // A tombstone may stay, but must not become a value again.

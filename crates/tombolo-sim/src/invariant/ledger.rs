@@ -56,7 +56,7 @@ fn was_lost(world: &World, table: TableId, log: &Log, op: &Op) -> bool {
         return false;
     }
     let has_ended = log.is_cleared(op) || log.was_reclaimed(op.dot);
-    if has_ended || log.ever_hid() && world.may_have_ended(op.owner) {
+    if has_ended || log.ever_hid() && world.may_have_ended(op) {
         return false;
     }
     let mut others = log.newest_first(&op.key).filter(|other| other.dot != op.dot);

@@ -9,7 +9,7 @@
 //! that hides by the newer process of its owner (rule 10). A clear marker deletes the members that
 //! were written before it (rule 15). A member that was reclaimed has expired;
 //! `database/renewals.rs` checks that it returns if it was kept alive (rule 18).
-//! `leases/checks.rs` does the same for the entries of a lease that may have ended.
+//! `leases/checks.rs` does the same for an entry of a lease that some node has reclaimed.
 //!
 //! The write that replaced the value may itself be gone. Then one of its successors must be here,
 //! or the last of them was a delete, or was removed together with its owner.
@@ -81,7 +81,7 @@ pub(super) fn beaters<'a>(view: &'a View<'_>, op: &'a Op) -> impl Iterator<Item 
 }
 
 pub(super) fn is_banished(world: &World, view: &View<'_>, op: &Op) -> bool {
-    view.log.ever_hid() && world.may_have_ended(op.owner)
+    view.log.ever_hid() && world.may_have_ended(op)
 }
 
 fn is_finishing(world: &World, view: &View<'_>) -> bool {

@@ -25,8 +25,7 @@ pub(super) fn check(world: &World, view: &View<'_>) -> Checked {
             }
             // A value may have gone with its owner before it met the live one, and with it all that
             // it had replaced (rule 10).
-            is_replaced |=
-                op.value.is_some() && view.log.ever_hid() && world.may_have_ended(op.owner);
+            is_replaced |= op.value.is_some() && view.log.ever_hid() && world.may_have_ended(op);
             if is_replaced && !view.is_live(op.dot) {
                 continue;
             }

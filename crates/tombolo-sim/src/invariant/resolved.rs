@@ -40,7 +40,7 @@ pub(super) fn check(world: &World, view: &View<'_>, op: &Op) -> Checked {
 /// siblings could be known.
 fn counts(world: &World, view: &View<'_>, older: Dot) -> bool {
     let Some(older) = view.log.find(older) else { return false };
-    let banished = view.log.ever_hid() && world.may_have_ended(older.owner);
+    let banished = view.log.ever_hid() && world.may_have_ended(older);
     let between = super::loss::beaters(view, older);
     let alive = world.alive();
     let mut known = between

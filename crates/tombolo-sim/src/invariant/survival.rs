@@ -20,9 +20,10 @@ pub(super) fn check(world: &World) -> Checked {
                 // Only a running node can still have the write.
                 let held = lives(&op.dot.origin) || op.held_by.iter().any(lives);
                 // A running process gives its own records back to a node that has reclaimed them.
-                let is_own = op.owner == op.dot.origin && lives(&op.owner);
+                let owner_has_it = op.owner == op.dot.origin || op.held_by.contains(&op.owner);
+                let is_own = owner_has_it && lives(&op.owner);
                 let may_have_ended =
-                    world.may_have_ended(op.owner) && (!is_own || world.is_superseded(op.owner));
+                    world.may_have_ended(op) && (!is_own || world.is_superseded(op.owner));
                 let banished = log.ever_hid() && may_have_ended;
                 let over = world.oracle.may_be_over(op.expires);
                 if !held || banished || over || view.is_live(op.dot) {

@@ -10,7 +10,7 @@
 //! - [`checks`] compares the model with the promises to the user.
 //!
 //! All other invariants apply to these schedules too. They leave to [`checks`] the question whether
-//! an entry may be missing, once its lease has been hidden on any process.
+//! an entry may be missing, once a process has reclaimed that entry or has revoked its lease.
 
 mod checks;
 mod clients;

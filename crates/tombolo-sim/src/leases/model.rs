@@ -18,9 +18,13 @@ pub(crate) struct LeaseModel {
     pub(super) leases: BTreeMap<LeaseId, LeaseHistory>,
     /// The ops that nodes have made without a client, and that have not been checked yet.
     pub(super) unchecked: Vec<Op>,
-    /// The processes that a node under memory pressure has believed to be down. That node may have
-    /// reclaimed their records, like those of a lease that has timed out.
-    pub(crate) down_under_pressure: BTreeSet<Incarnation>,
+    /// The entries that a process has removed while it was allowed to reclaim them: those of a
+    /// lease without its grant, and the hidden records of an owner in `down_under_pressure`.
+    freed: BTreeSet<Dot>,
+    /// Each process, with the owners that it has believed to be down during memory pressure.
+    down_under_pressure: BTreeSet<(usize, Incarnation)>,
+    /// For each process, the values that it stored when they were last read, with their owners.
+    values: BTreeMap<usize, BTreeMap<Dot, Incarnation>>,
     /// For each process, the number of its store's changes when its entries were last read.
     read_at: BTreeMap<usize, u64>,
 }
@@ -30,12 +34,10 @@ pub(crate) struct LeaseModel {
 pub(super) struct LeaseHistory {
     /// The deletes of the grant and the term.
     pub(super) revocations: Vec<Dot>,
-    /// True once any process has had an entry of the lease without a grant or a running term.
-    pub(super) was_hidden: bool,
     /// The records that one process has freed while another process had the grant, but had never
     /// stored the record. The second process can give the lease back only without these records.
     pub(super) missed: BTreeSet<Dot>,
-    /// The records that any process has stored and removed.
+    /// The records that a process has removed while it did not have the grant.
     removed: BTreeSet<Dot>,
     /// The state on each process that has ever had an entry of the lease.
     pub(super) copies: BTreeMap<usize, LeaseCopy>,
@@ -47,8 +49,6 @@ pub(super) struct LeaseCopy {
     pub(super) stored: StoredEntries,
     /// All records that the process has ever stored.
     pub(super) had: BTreeSet<Dot>,
-    /// The records that the process has ever stored together with the grant.
-    pub(super) had_with_grant: BTreeSet<Dot>,
     /// True if the process has ever stored the grant.
     pub(super) had_grant: bool,
     /// The end of the latest term that the process has ever stored.
@@ -56,8 +56,17 @@ pub(super) struct LeaseCopy {
     /// True from the moment at which the process has the grant and a running term, until
     /// `latest_term` passes. The loss of an entry does not clear the flag.
     pub(super) is_renewed: bool,
-    /// True once the process has seen `latest_term` pass.
+    /// True once the process has seen any term pass before the next one arrived.
     pub(super) has_timed_out: bool,
+    /// The latest time that the clock of the process has shown since it first had an entry.
+    latest_time: Millis,
+}
+
+impl LeaseCopy {
+    /// Returns true if the process has seen the latest term pass, whatever its clock shows now.
+    pub(super) fn has_seen_term_end(&self) -> bool {
+        self.latest_term <= self.latest_time
+    }
 }
 
 /// The entries of a lease that a process stores now.
@@ -100,9 +109,14 @@ impl LeaseModel {
         }
     }
 
-    /// Returns true if some process may have freed entries of the lease.
-    pub(crate) fn may_be_freed(&self, id: LeaseId) -> bool {
-        self.leases.get(&id).is_some_and(|it| it.was_hidden || !it.revocations.is_empty())
+    /// Returns true if some process has rightly reclaimed the entry `dot`. A sync may restore it.
+    pub(crate) fn was_freed(&self, dot: Dot) -> bool {
+        self.freed.contains(&dot)
+    }
+
+    /// Returns true if any process has revoked the lease.
+    pub(crate) fn was_revoked(&self, id: LeaseId) -> bool {
+        self.leases.get(&id).is_some_and(|lease| !lease.revocations.is_empty())
     }
 }
 
@@ -131,7 +145,7 @@ impl World {
             if me.node.tables().pressure.get() > Pressure::None {
                 let up = me.node.liveness().up();
                 let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
-                self.leases.down_under_pressure.extend(down);
+                self.leases.down_under_pressure.extend(down.map(|owner| (process, *owner)));
             }
             if self.leases.read_at.insert(process, changes) != Some(changes) {
                 has_changed = true;
@@ -148,6 +162,7 @@ impl World {
 
     fn read_leases(&mut self, process: usize) {
         let mut found = stored_entries(&self.procs[process], self.lease_table());
+        self.note_reclaimed_values(process, &found);
         for (id, lease) in &mut self.leases.leases {
             let stored = found.remove(id).unwrap_or_default();
             if stored.is_empty() && !lease.copies.contains_key(&process) {
@@ -157,13 +172,40 @@ impl World {
             if copy.had_grant && !copy.stored.has_grant && stored.has_grant {
                 self.counts.sights.count(Sight::LeaseRestored);
             }
-            lease.removed.extend(copy.stored.records.difference(&stored.records));
+            if !stored.has_grant {
+                lease.removed.extend(copy.stored.records.difference(&stored.records));
+            }
             copy.had.extend(&stored.records);
-            copy.had_with_grant.extend(stored.records.iter().filter(|_| stored.has_grant));
             copy.had_grant |= stored.has_grant;
             copy.latest_term = copy.latest_term.max(stored.term.unwrap_or_default());
             copy.stored = stored;
         }
+    }
+
+    /// Adds to `freed` what `process` has reclaimed since the last call. `leases` has the entries
+    /// that the process stores now.
+    fn note_reclaimed_values(&mut self, process: usize, leases: &BTreeMap<LeaseId, StoredEntries>) {
+        let me = &self.procs[process];
+        let mut values = BTreeMap::new();
+        me.look(self.lease_table(), |t| {
+            t.store().each(&mut |_, entry| {
+                values.extend(entry.value.map(|_| (entry.dot, entry.owner())));
+            });
+        });
+        let up = me.node.liveness().up();
+        let model = &mut self.leases;
+        for (dot, owner) in model.values.remove(&process).unwrap_or_default() {
+            let may_reclaim = match lease_of(owner) {
+                Some(id) => leases.get(&id).is_none_or(|stored| !stored.has_grant),
+                None => {
+                    !up.contains(&owner) && model.down_under_pressure.contains(&(process, owner))
+                }
+            };
+            if may_reclaim && !values.contains_key(&dot) {
+                model.freed.insert(dot);
+            }
+        }
+        model.values.insert(process, values);
     }
 }
 
@@ -175,7 +217,7 @@ impl LeaseHistory {
         let is_over = copy.latest_term <= time;
         copy.has_timed_out |= is_over && copy.latest_term > Millis(0);
         copy.is_renewed = is_live || copy.is_renewed && !is_over;
-        self.was_hidden |= !is_live;
+        copy.latest_time = copy.latest_time.max(time);
     }
 
     fn note_missed(&mut self, alive: &[usize]) {
