@@ -50,6 +50,9 @@ pub(crate) struct Pipeline {
     stored: Option<Vec<Stored>>,
     /// True if no further command may join.
     is_closed: bool,
+    /// True if a command revokes a lease. Only further `TOMBOLO LEASE` commands may join then,
+    /// because the events of the lease's keys must precede those of later writes to these keys.
+    has_revocation: bool,
 }
 
 struct Open {
@@ -84,6 +87,11 @@ fn takes_transactions(session: &Session) -> bool {
         && session.table.is_writable()
         && !session.table.is_paused()
         && session.check_not_typed().is_ok()
+}
+
+/// Returns true for `TOMBOLO LEASE`, whose subcommands touch no key.
+fn is_lease_command(spec: &Spec) -> bool {
+    spec.name == "tombolo|lease"
 }
 
 impl Pipeline {
@@ -123,6 +131,7 @@ impl Pipeline {
             return false;
         };
         let may_join = !self.is_closed
+            && (!self.has_revocation || is_lease_command(spec))
             && self.specs.len() < MOST
             && spec.takes(args.len())
             && session.permits(spec, args).is_ok()
@@ -186,8 +195,7 @@ impl Pipeline {
             None if writes => self.let_all_travel(),
             None => {}
         }
-        // The end of a lease hides its records from the commit on, so no later read may share that.
-        self.is_closed |= matches!(spec.run, spec::Run::OfUser(_)) && args.has_option(2, "revoke");
+        self.has_revocation |= is_lease_command(spec) && args.has_option(2, "revoke");
         if let spec::Run::Script(_) = spec.run {
             let stored = self.stored.get_or_insert_default();
             if stored.iter().all(|known| known.source().name != args.at(1)) {
