@@ -17,9 +17,9 @@ use crate::meter::{LOOKUP, VISIT, WRITE};
 use crate::records::{BagSnapshot, ShownObject};
 use crate::transaction::Transaction;
 use crate::writes::{Kind, Write};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
-use tombolo_core::{Incarnation, LeaseId, Millis};
+use tombolo_core::{Incarnation, LeaseId, Millis, Original};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -37,6 +37,8 @@ pub(crate) struct TransactionBag {
     snapshot: Box<dyn BagSnapshot>,
     /// The records that the transaction has written, and that `snapshot` does not reflect yet.
     changed: BTreeSet<Vec<u8>>,
+    /// Number of the transaction's revocations whose records were added to `changed`.
+    revocations: usize,
 }
 
 /// One owner's copy of an object.
@@ -45,6 +47,8 @@ struct ObjectCopy {
     owner: Option<Incarnation>,
     value: Vec<u8>,
     expires: Option<Millis>,
+    /// The write that made the copy. `None` if this transaction has added the copy.
+    original: Option<Original>,
 }
 
 impl Transaction<'_> {
@@ -73,6 +77,9 @@ impl Transaction<'_> {
         self.earn_once(&RESERVED, || (2 * records.keys(), 2 * records.bytes()));
         let bag = self.bag.take().or_else(|| self.take_snapshot());
         let Some(mut bag) = bag.filter(|_| self.charge(INDEX_SEARCH, 0).is_ok()) else { return };
+        if self.note_revoked_objects(&mut bag).is_err() {
+            return;
+        }
         for record in mem::take(&mut bag.changed) {
             if self.charge(INDEX_UPDATE, record.len()).is_err() {
                 return;
@@ -89,13 +96,38 @@ impl Transaction<'_> {
         self.bag = Some(bag);
     }
 
+    /// Notes that the objects of the leases that were revoked since the last call have changed.
+    fn note_revoked_objects(&self, bag: &mut TransactionBag) -> Done {
+        let TransactionBag { snapshot, changed, revocations } = bag;
+        let leases = &self.revoked_leases()[*revocations..];
+        if leases.is_empty() {
+            return Ok(());
+        }
+        *revocations += leases.len();
+        for lease in leases {
+            self.charge(INDEX_SEARCH, 0)?;
+            snapshot.records_of(lease.owner(), &[], &mut |record| {
+                changed.insert(record.to_vec());
+                self.charge(LOOKUP, record.len()).is_ok()
+            });
+        }
+        // The snapshot knows only the owners of stored copies.
+        changed.extend(self.written_objects().map(<[u8]>::to_vec));
+        self.charge(VISIT * self.written() as u64, 0)
+    }
+
+    /// Returns the records of the objects that the transaction has written.
+    fn written_objects(&self) -> impl Iterator<Item = &[u8]> {
+        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
+        written.filter(|record| !record.starts_with(&LeaseId::RECORDS))
+    }
+
     fn take_snapshot(&mut self) -> Option<Box<TransactionBag>> {
         let may_go_on = &mut |records: usize| self.charge(INDEX_UPDATE * records as u64, 0).is_ok();
         let snapshot = self.records.bag(may_go_on)?;
         self.note_unvalidated_read();
-        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
-        let objects = written.filter(|record| !record.starts_with(&LeaseId::RECORDS));
-        Some(Box::new(TransactionBag { snapshot, changed: objects.map(<[u8]>::to_vec).collect() }))
+        let changed = self.written_objects().map(<[u8]>::to_vec).collect();
+        Some(Box::new(TransactionBag { snapshot, changed, revocations: 0 }))
     }
 
     /// Notes that the snapshot lacks a write of `record`.
@@ -123,8 +155,12 @@ impl Transaction<'_> {
             let _ = self.charge(VISIT, entry.value.map_or(0, <[u8]>::len));
             let is_shown = visible.as_ref().is_none_or(|owners| owners.contains(entry.owner()));
             if let Some(value) = entry.value.filter(|_| is_shown) {
-                let owner = Some(entry.owner());
-                let copy = ObjectCopy { owner, value: value.to_vec(), expires: entry.expires };
+                let copy = ObjectCopy {
+                    owner: Some(entry.owner()),
+                    value: value.to_vec(),
+                    expires: entry.expires,
+                    original: Some(entry.original()),
+                };
                 stored.push((entry.recency(), copy));
             }
         });
@@ -134,20 +170,22 @@ impl Transaction<'_> {
             let _ = self.charge(VISIT * copies.len() as u64, 0);
             copies.retain(|copy| self.outlasts(copy, &write));
             if let Some(owner) = write.copy_of() {
-                copies.push(ObjectCopy { owner, value: write.value, expires: write.expires });
+                let original = if let Kind::Renew(_, it) = write.kind { Some(it) } else { None };
+                let Write { value, expires, .. } = write;
+                copies.push(ObjectCopy { owner, value, expires, original });
             }
         }
         copies.retain(|copy| copy.expires.is_none_or(|at| self.start.now < at));
+        copies.retain(|copy| copy.owner.is_none_or(|owner| !self.has_revoked(owner)));
         copies
     }
 
     /// Returns true if `write` leaves a copy of the same object in place.
     fn outlasts(&self, copy: &ObjectCopy, write: &Write) -> bool {
         let writer = self.start.writer;
-        match write.kind {
-            Kind::Delete => write.only_of.is_some_and(|owner| copy.owner != Some(owner)),
-            Kind::Renew(..) => false,
-            Kind::Put(owner) => {
+        match write.copy_of() {
+            None => write.only_of.is_some_and(|owner| copy.owner != Some(owner)),
+            Some(owner) => {
                 self.start.rules.keeps_copies
                     && copy.value == write.value
                     && copy.owner.unwrap_or(writer) != owner.unwrap_or(writer)
@@ -207,8 +245,8 @@ impl Transaction<'_> {
     /// Calls `look` with the value that readers see in the record of an object.
     fn shown_value<R>(&mut self, record: &[u8], look: impl FnOnce(Option<&[u8]>) -> R) -> R {
         let written = self.writes.as_ref().and_then(|writes| writes.get(record));
-        // After a withdrawal, the copies of other owners are still there.
-        if written.is_some_and(|write| write.only_of.is_some()) {
+        // After a withdrawal or a revocation, the copies of other owners are still there.
+        if written.is_some_and(|it| it.only_of.is_some() || !self.revoked_leases().is_empty()) {
             return look(self.copies(record).last().map(|copy| copy.value.as_slice()));
         }
         self.record(record, |entry| look(entry.and_then(|entry| entry.value)))
@@ -229,12 +267,49 @@ impl Transaction<'_> {
         value: &[u8],
         expires: Option<Millis>,
     ) -> Done {
+        self.write_copy(record, Kind::Put(owner), value, expires)
+    }
+
+    /// Makes a put or a renewal of one owner's copy of an object.
+    fn write_copy(
+        &mut self,
+        record: &[u8],
+        kind: Kind,
+        value: &[u8],
+        expires: Option<Millis>,
+    ) -> Done {
         let before = self.begin_copy_write(record)?;
-        self.write(record, Kind::Put(owner), value, expires)?;
+        self.write(record, kind, value, expires)?;
         if let Some(writes) = self.writes.as_mut().filter(|_| !before.is_empty()) {
-            writes.keep_copies(record, before);
+            writes.keep_copies(record, kind, before);
         }
         Ok(())
+    }
+
+    /// Gives one copy another expiry. A stored copy gets a renewal, and not a put, so that a
+    /// concurrent withdrawal of that copy wins (rule 9, "expiry and clocks").
+    fn set_copy_expiry(
+        &mut self,
+        record: &[u8],
+        copy: &ObjectCopy,
+        expires: Option<Millis>,
+    ) -> Done {
+        let kind = match copy.owner.zip(copy.original) {
+            Some((owner, original)) => Kind::Renew(owner, original),
+            None => Kind::Put(copy.owner),
+        };
+        self.write_copy(record, kind, &copy.value, expires)
+    }
+
+    /// Gives the copy that `owner` has of an object another expiry, if the copy still exists.
+    pub(crate) fn renew_copy(
+        &mut self,
+        record: &[u8],
+        owner: Incarnation,
+        expires: Option<Millis>,
+    ) -> Done {
+        let copy = self.copies(record).into_iter().rfind(|copy| copy.owner == Some(owner));
+        copy.map_or(Ok(()), |copy| self.set_copy_expiry(record, &copy, expires))
     }
 
     /// Deletes one owner's copy of an object, and keeps those of others.
@@ -243,7 +318,7 @@ impl Transaction<'_> {
         self.write(record, Kind::Delete, &[], None)?;
         if let Some(writes) = &mut self.writes {
             writes.restrict_delete(record, owner);
-            writes.keep_copies(record, before);
+            writes.keep_copies(record, Kind::Delete, before);
         }
         Ok(())
     }
@@ -291,13 +366,16 @@ impl Transaction<'_> {
         composite::prefix(&mut prefix, key);
         // The snapshot knows only the owners of stored copies.
         self.charge(self.written() as u64, key.len())?;
-        let written = self.writes.iter().flat_map(|writes| writes.iter()).map(|(record, _)| record);
-        let mut records: BTreeSet<_> =
-            written.filter(|record| record.starts_with(&prefix)).map(<[u8]>::to_vec).collect();
-        self.snapshot().ok_or(TransactionError::Halted)?.records_of(owner, key, &mut |record| {
-            records.insert(record.to_vec());
-            self.charge(LOOKUP, record.len()).is_ok()
-        });
+        let written = self.written_objects().filter(|record| record.starts_with(&prefix));
+        let mut records: BTreeSet<_> = written.map(<[u8]>::to_vec).collect();
+        self.snapshot().ok_or(TransactionError::Halted)?.records_of(
+            owner,
+            &prefix,
+            &mut |record| {
+                records.insert(record.to_vec());
+                self.charge(LOOKUP, record.len()).is_ok()
+            },
+        );
         let mut had_any = false;
         for record in records {
             self.charge(LOOKUP, 0)?;
@@ -321,18 +399,17 @@ impl Transaction<'_> {
     /// Gives all present objects of a key an expiry.
     pub(crate) fn renew_objects(&mut self, key: &[u8], expires: Option<Millis>) -> Done {
         for record in self.object_records(key) {
+            if !self.start.rules.keeps_copies {
+                self.renew(&record, expires)?;
+                continue;
+            }
             let Some(value) = self.shown_value(&record, |it| it.map(<[u8]>::to_vec)) else {
                 continue;
             };
             let copies = self.copies(&record).into_iter().filter(|copy| copy.value == value);
-            let owners: BTreeSet<_> = copies.map(|copy| copy.owner).collect();
-            let is_written = self.writes.as_ref().is_some_and(|it| it.get(&record).is_some());
-            // A renewal replaces all copies, so it fits only where no other copy must stay.
-            if self.records.owners().is_none() || owners.len() < 2 && !is_written {
-                self.renew(&record, expires)?;
-                continue;
-            }
-            owners.into_iter().try_for_each(|it| self.put_copy(&record, it, &value, expires))?;
+            // Of an owner's concurrent copies, the newest comes last and stays in the map.
+            let by_owner: BTreeMap<_, _> = copies.map(|copy| (copy.owner, copy)).collect();
+            by_owner.values().try_for_each(|copy| self.set_copy_expiry(&record, copy, expires))?;
         }
         Ok(())
     }

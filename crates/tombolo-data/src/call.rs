@@ -73,6 +73,11 @@ enum Proposed<'a> {
         record: &'a [u8],
         owner: u64,
     },
+    RenewCopy {
+        record: &'a [u8],
+        owner: u64,
+        expires: Option<u64>,
+    },
 }
 
 impl<'a> Call<'a> {
@@ -126,6 +131,9 @@ impl<'a> Call<'a> {
                     writes.extend(write.follows_delete.then_some(Proposed::Delete { record }));
                     let owner = owner.map(|owner| owner.0);
                     writes.push(Proposed::Put { record, value: &write.value, expires, owner });
+                }
+                Kind::Renew(owner, _) if draft.start.rules.keeps_copies => {
+                    writes.push(Proposed::RenewCopy { record, owner: owner.0, expires });
                 }
                 Kind::Renew(..) => writes.push(Proposed::Renew { record, expires }),
                 Kind::Delete if is_sparing => writes.push(Proposed::Retract { record }),
@@ -247,6 +255,9 @@ fn make_writes(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8
             Proposed::Delete { record } => transaction.write(record, Kind::Delete, &[], None),
             Proposed::Withdraw { record, owner } => {
                 transaction.withdraw_copy(record, Incarnation(owner))
+            }
+            Proposed::RenewCopy { record, owner, expires } => {
+                transaction.renew_copy(record, Incarnation(owner), expires.map(Millis))
             }
             Proposed::Retract { record } => {
                 // The asker has left out the records to spare.

@@ -49,9 +49,15 @@ impl Transaction<'_> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
     }
 
+    /// Returns true if only the table's function can tell what these siblings show.
+    pub(crate) fn needs_function(&self, siblings: &[Entry]) -> bool {
+        self.start.rules.has_function
+            && siblings.windows(2).any(|two| two[0].as_ref().value != two[1].as_ref().value)
+    }
+
     /// Returns false if no stored key can be one that [the function has deleted].
     ///
-    /// [the function has deleted]: Transaction::is_deleted_by_function
+    /// [the function has deleted]: Transaction::is_missing_although_stored
     pub(crate) fn function_may_have_deleted(&self) -> bool {
         self.start.rules.function_may_delete && self.records.has_siblings()
     }
@@ -60,11 +66,16 @@ impl Transaction<'_> {
     ///
     /// For example, nodes A and B write `seat` during a partition, and the table's function answers
     /// `DELETE`. That result is written only once all members have both values, which takes long if
-    /// a member is down. Until then each read calls the function.
+    /// a member is down. Until then each read calls the function. The key is also missing if this
+    /// transaction has revoked the leases of all its values.
     ///
     /// Unlike a read, this call is not validated by the commit, and an undecided key is no error.
-    pub(crate) fn is_deleted_by_function(&self, key: &[u8]) -> bool {
-        let Some(siblings) = self.conflict(key) else { return false };
+    pub(crate) fn is_missing_although_stored(&self, key: &[u8]) -> bool {
+        let siblings = self.siblings_after_revocation(key).or_else(|| self.conflict(key));
+        let Some(siblings) = siblings else { return false };
+        if !self.needs_function(&siblings) {
+            return siblings.is_empty();
+        }
         self.asks()
             && self.charge(FUNCTION_CALL, 0).is_ok()
             && matches!(self.records.decide(key, &siblings), Ok(None))
@@ -72,15 +83,20 @@ impl Transaction<'_> {
 
     /// Returns the entry that the siblings of a conflict show.
     #[cold]
-    pub(crate) fn read_conflict(
-        &mut self,
-        record: &[u8],
-        mut siblings: Vec<Entry>,
-    ) -> Option<Entry> {
+    pub(crate) fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
         if let Some(reads) = &mut self.reads {
             reads.note_conflict(record, &siblings);
             self.version = None;
         }
+        self.decide_conflict(record, siblings)
+    }
+
+    /// Does [`Transaction::read_conflict`] for a caller that has noted the read.
+    pub(crate) fn decide_conflict(
+        &mut self,
+        record: &[u8],
+        mut siblings: Vec<Entry>,
+    ) -> Option<Entry> {
         if self.asks()
             && let Ok(decided) = self.records.decide(record, &siblings)
         {

@@ -26,6 +26,9 @@ impl Transaction<'_> {
     /// Deletes a key, whatever it holds. Returns true if it held something. Costs one write for
     /// each member of a small collection, and one in all for a large one.
     ///
+    /// Never calls the table's conflict function, so concurrent values count as something even if
+    /// the function deletes them. [`Transaction::delete_owned`] tells the difference.
+    ///
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
@@ -47,13 +50,14 @@ impl Transaction<'_> {
 
     /// Inside [`Transaction::with_lease`], deletes only what the lease has written under `key`: its
     /// copies of the objects of a bag, or a string that belongs to it. Returns true if there was
-    /// any. Without a lease, does [`Transaction::delete`].
+    /// any. Without a lease, does [`Transaction::delete`], and returns what [`Transaction::exists`]
+    /// would have returned.
     ///
     /// # Errors
     ///
     /// [`TransactionError::ReadOnly`].
     pub fn delete_owned(&mut self, key: &[u8]) -> Done<bool> {
-        let Some(lease) = self.owner() else { return self.delete(key) };
+        let Some(lease) = self.owner() else { return self.delete_existing(key) };
         if self.has_sets() {
             return self.withdraw_objects(key, lease);
         }
@@ -64,6 +68,22 @@ impl Transaction<'_> {
             None => self.record(key, |entry| entry.map(|entry| entry.owner())),
         };
         if owner == Some(lease) { self.delete(key) } else { Ok(false) }
+    }
+
+    /// Deletes a key, and returns true if readers saw it. The siblings of a key that the conflict
+    /// function has deleted are removed too, but do not count.
+    fn delete_existing(&mut self, key: &[u8]) -> Done<bool> {
+        if !self.start.rules.function_may_delete || self.conflict(key).is_none() {
+            return self.delete(key);
+        }
+        let was_undecided = self.is_undecided;
+        let existed = self.exists(key);
+        // If the function has failed, readers see the newest sibling, and a delete must still work.
+        // A transaction that may not call the function has to run again where it may.
+        if self.asks() {
+            self.is_undecided = was_undecided;
+        }
+        self.delete(key).map(|_| existed)
     }
 
     /// Removes what a new string under `key` replaces. One that `lasts` also ends the expiry of a

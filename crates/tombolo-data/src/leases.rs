@@ -89,8 +89,9 @@ impl Transaction<'_> {
         Ok(Duration::from_millis(self.live_lease(user, id)?.until.0 - self.start.now.0))
     }
 
-    /// Ends a lease for good, also against a concurrent renewal. Its records are hidden from the
-    /// commit on. Returns false if `user` has no such lease.
+    /// Ends a lease for good, also against a concurrent renewal. Its records are hidden at once
+    /// from this transaction, and from all others by the commit. Returns false if `user` has no
+    /// such lease.
     ///
     /// # Errors
     ///
@@ -173,6 +174,11 @@ impl Transaction<'_> {
         self.charge(WRITE, record.len())?;
         let writes = self.writes.as_mut().ok_or(TransactionError::ReadOnly)?;
         writes.set(record, false, kind, value, None);
+        if let Some(id) = LeaseId::of_grant(record).filter(|_| kind == Kind::Delete) {
+            writes.revoked.push(id);
+            // The index of the written keys may list keys of this lease.
+            writes.keys = None;
+        }
         Ok(())
     }
 }

@@ -43,6 +43,7 @@ mod operation;
 mod reads;
 mod recent;
 mod records;
+mod revoked;
 mod room;
 mod rules;
 pub mod saved;

@@ -92,6 +92,11 @@ impl Reads {
         self.note(key, Seen { record, ..Seen::default() });
     }
 
+    /// Notes what the record `key` shows at `now`, without a call of the table's function.
+    pub(crate) fn note_stored(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
+        self.note(key, Seen { record: Some(stored_record(records, key, now)), ..Seen::default() });
+    }
+
     pub(crate) fn note_conflict(&mut self, key: &[u8], siblings: &[Entry]) {
         self.note(key, Seen { record: Some(of_conflict(key, siblings)), ..Seen::default() });
     }

@@ -56,6 +56,10 @@ pub trait Records {
     /// [`TransactionError::Undecided`].
     fn decide(&self, key: &[u8], siblings: &[Entry]) -> Result<Option<Entry>, TransactionError>;
 
+    /// Returns the entry that `key` would show if it had only these siblings. Never calls a
+    /// function of the program.
+    fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry>;
+
     /// Calls `see` with each entry of a record, hidden and expired ones too.
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>));
 
@@ -135,7 +139,15 @@ pub trait Records {
     ) -> u64;
 
     /// A key that `dice` selects, if there is any. It may be a collection's that has expired.
-    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>>;
+    ///
+    /// The search passes over hidden records in steps, and `may_go_on` gets the number of records
+    /// of each step. If it returns false, the result is `None`.
+    fn any_key(
+        &self,
+        dice: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+    ) -> Option<Box<[u8]>>;
 
     /// A number that changes whenever a record does. `None` during a change, or if unknown.
     fn version(&self) -> Option<u64>;
@@ -178,9 +190,12 @@ pub trait BagSnapshot: Send + Sync {
     /// Passes the records of these objects to `see`, until it returns false.
     fn records(&self, key: &[u8], now: Millis, see: &mut dyn FnMut(&[u8]) -> bool);
 
-    /// Passes the records under `key` in which `owner` has a stored copy to `see`, until it returns
-    /// false. [`BagSnapshot::set`] does not change these.
-    fn records_of(&self, owner: Incarnation, key: &[u8], see: &mut dyn FnMut(&[u8]) -> bool);
+    /// Passes the records that begin with `prefix`, and in which `owner` has a stored copy, to
+    /// `see`, until it returns false. [`BagSnapshot::set`] does not change these.
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], see: &mut dyn FnMut(&[u8]) -> bool);
+
+    /// Returns the number of objects under all keys that are not hidden, expired ones included.
+    fn count_all(&self) -> usize;
 
     /// Returns the number of keys that have a visible object at `now`.
     fn keys(&self, now: Millis) -> usize;

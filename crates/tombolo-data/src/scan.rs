@@ -6,7 +6,7 @@ use crate::meter::{LOOKUP, VISIT};
 use crate::rules::Rules;
 use crate::transaction::{Start, Transaction};
 use crate::written_keys::{Spot, WrittenKeys};
-use tombolo_core::Evict;
+use tombolo_core::{Evict, LeaseId};
 
 type Done<T = ()> = Result<T, TransactionError>;
 
@@ -30,7 +30,8 @@ const DRAWS: usize = 16;
 enum ScanView {
     /// The keys that exist for readers.
     Shown,
-    /// Also the keys that a conflict function has deleted, but whose siblings are still stored.
+    /// Also the keys that a conflict function has deleted, but whose siblings are still stored,
+    /// and those of the leases that the transaction has revoked.
     Stored,
 }
 
@@ -41,12 +42,13 @@ impl<'a> Transaction<'a> {
     /// A key that keeps its type throughout a scan is passed at least once. No commit validates a
     /// scan: a key that another writer adds meanwhile may be missing.
     pub fn scan(&mut self, cursor: u64, count: usize, see: impl FnMut(&[u8])) -> u64 {
-        if !self.function_may_have_deleted() {
+        let needs_function = self.function_may_have_deleted();
+        if !needs_function && self.revoked_leases().is_empty() {
             return self.scan_stored(cursor, count, see);
         }
         // As after a read of a conflict, a transaction that may not call the function has to run
         // again where it may.
-        self.is_undecided |= !self.asks() && self.writes.is_some();
+        self.is_undecided |= needs_function && !self.asks() && self.writes.is_some();
         self.scan_view(ScanView::Shown, cursor, count, see)
     }
 
@@ -67,9 +69,7 @@ impl<'a> Transaction<'a> {
         if self.has_sets() {
             return self.scan_bag(cursor, count, &mut see);
         }
-        let records = self.records;
-        // The reserved prefix stands for the whole table, because it is no key.
-        self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
+        self.earn_for_table();
         if self.charge(LOOKUP * count as u64, 0).is_err() {
             return 0;
         }
@@ -96,6 +96,13 @@ impl<'a> Transaction<'a> {
         if next == 0 { 0 } else { next << 1 | 1 }
     }
 
+    /// Raises the allowance for a walk over all keys.
+    fn earn_for_table(&mut self) {
+        let records = self.records;
+        // The reserved prefix stands for the whole table, because it is no key.
+        self.earn_once(&RESERVED, || (2 * records.keys(), records.bytes()));
+    }
+
     /// Passes about `count` strings or collections to `see`, stored and written ones alike. Returns
     /// the next cursor among them.
     fn scan_from(
@@ -114,7 +121,7 @@ impl<'a> Transaction<'a> {
             let is_written = writes.is_some_and(|writes| writes.concern(key));
             if !is_written
                 && end.is_none_or(|end| self.records.cursor_of(key) < end)
-                && (view == ScanView::Stored || !self.is_deleted_by_function(key))
+                && (view == ScanView::Stored || !self.is_missing_although_stored(key))
             {
                 see(key);
             }
@@ -158,9 +165,12 @@ impl<'a> Transaction<'a> {
         if self.has_sets() {
             return self.random_bag_key();
         }
+        self.earn_for_table();
         for _ in 0..DRAWS {
+            let dice = self.random();
+            let may_go_on = |records: usize| self.charge(VISIT * records as u64, 0).is_ok();
             // A draw that finds nothing has walked all records, for example those of ended leases.
-            let Some(key) = self.records.any_key(self.random(), self.start.now) else { break };
+            let Some(key) = self.records.any_key(dice, self.start.now, &may_go_on) else { break };
             if self.exists(&key) {
                 return Some(key);
             }
@@ -207,9 +217,12 @@ impl<'a> Transaction<'a> {
 
     /// Does [`Transaction::keys`], but never counts a key that a lease hides or that a conflict
     /// function has deleted. This takes time in proportion to the size of the table while a
-    /// function may have deleted keys, and for a moment after a lease with many keys has ended.
+    /// function may have deleted keys, for a moment after a lease with many keys has ended, and
+    /// after this transaction has revoked a lease.
     pub fn shown_keys(&mut self) -> usize {
-        let is_counted = self.records.hidden_keys().is_some() && !self.function_may_have_deleted();
+        let is_counted = self.records.hidden_keys().is_some()
+            && !self.function_may_have_deleted()
+            && self.revoked_leases().is_empty();
         if self.has_sets() || is_counted {
             return self.keys();
         }
@@ -241,7 +254,8 @@ impl<'a> Transaction<'a> {
         let Some(writes) = self.writes.as_mut().filter(|writes| !writes.is_empty()) else { return };
         let mut index = writes.keys.take().unwrap_or_else(|| self.all_written_keys());
         let mut stored = self.as_stored();
-        for key in std::mem::take(&mut index.changed) {
+        let changed = std::mem::take(&mut index.changed);
+        for key in changed.into_iter().filter(|key| !key.starts_with(&LeaseId::RECORDS)) {
             let is_string = self.record(&key, |entry| entry.is_some());
             let spot = self.exists(&key).then(|| (is_string, self.records.cursor_of(&key)));
             index.set(&key, spot, || stored.exists(&key));

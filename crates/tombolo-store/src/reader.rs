@@ -307,7 +307,14 @@ impl Reader {
 
     /// A visible key, selected by `dice`. For a random key, pass a random number. Members of
     /// collections are hardly ever chosen if there is another key.
-    pub fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
+    ///
+    /// [`Records::any_key`](tombolo_data::Records::any_key) explains `may_go_on`.
+    pub fn any_key(
+        &self,
+        dice: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+    ) -> Option<Box<[u8]>> {
         let look = self.records.lens.look(|| now).without_asking();
         let pick = |record: &Record| {
             look.show(record.key(), Some(record), |entry| entry.map(|_| record.key().into()))
@@ -316,14 +323,15 @@ impl Reader {
             let mut first = None;
             Stored::shown(found).walk(Parts::All, None, |key, events| {
                 look.show_part(key, events, |_| first = Some(key.into()));
-                if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                let is_done = first.is_some() || !may_go_on(1);
+                if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
             first
         };
         let dice = dice % POSITIONS;
         // Apply the view only to the selected record, and move on to the next if the view hides it.
-        let found = self.records.map.any(dice, |record| look.sees_any(record), pick);
-        found.or_else(|| self.collections().map.any(dice, |_| true, in_collection))
+        let found = self.records.map.any(dice, |record| look.sees_any(record), pick, may_go_on);
+        found.or_else(|| self.collections().map.any(dice, |_| true, in_collection, may_go_on))
     }
 }
 

@@ -36,6 +36,11 @@ impl data::Records for Reader {
         }
     }
 
+    fn choose(&self, key: &[u8], siblings: &[Entry], now: Millis) -> Option<Entry> {
+        let look = self.records.lens.look(|| now).without_asking();
+        look.show_of(key, siblings.iter().map(Entry::as_ref), |seen| seen.map(|it| it.to_entry()))
+    }
+
     fn entries(&self, key: &[u8], see: &mut dyn FnMut(EntryRef<'_>)) {
         self.records.entries(key, see);
     }
@@ -115,13 +120,18 @@ impl data::Records for Reader {
         self.sample(places, now, age, see)
     }
 
-    fn any_key(&self, dice: u64, now: Millis) -> Option<Box<[u8]>> {
+    fn any_key(
+        &self,
+        dice: u64,
+        now: Millis,
+        may_go_on: &dyn Fn(usize) -> bool,
+    ) -> Option<Box<[u8]>> {
         // The high bits choose between strings and collections, the low ones among them.
         let rank = (dice >> 32) as usize % data::Records::keys(self).max(1);
         if rank >= self.strings() {
             return Some(self.collections().any(dice)?.key().into());
         }
-        Some(Subject::of(&self.any_key(dice, now)?).key.into())
+        Some(Subject::of(&self.any_key(dice, now, may_go_on)?).key.into())
     }
 
     fn version(&self) -> Option<u64> {

@@ -240,7 +240,8 @@ impl<N: Fn() -> Millis> Look<'_, N> {
         self.show_of(key, events.iter().map(Part::entry), |seen| _ = seen.map(see));
     }
 
-    fn show_of<'e, R>(
+    /// Passes the entry that these siblings of `key` show to `see`.
+    pub(crate) fn show_of<'e, R>(
         &self,
         key: &[u8],
         siblings: impl Iterator<Item = EntryRef<'e>> + Clone,

@@ -47,11 +47,15 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Returns true if `change` adds an object to a bag, and `entry` is another owner's copy of that
-/// object. Each owner that adds an object has a copy, so the object outlasts all but the last.
+/// Returns true if `change` adds or renews an object of a bag, and `entry` is another owner's copy
+/// of it. Each owner that adds an object has a copy, so the object outlasts all but the last.
 fn is_copy_of_another(entry: &EntryRef<'_>, change: Change<'_>, me: Incarnation) -> bool {
-    let Change::Put { value, owner, .. } = change else { return false };
-    entry.value == Some(value) && entry.owner() != owner.unwrap_or(me)
+    let owner = match change {
+        Change::Put { owner, .. } => owner.unwrap_or(me),
+        Change::Renew { owner, .. } => owner,
+        _ => return false,
+    };
+    entry.value == change.value() && entry.owner() != owner
 }
 
 impl<S: Store> Replica<S> {

@@ -5,7 +5,7 @@ use tombolo_core::Incarnation;
 
 impl Writes {
     /// Returns the writes that a later put of `record` does not replace: the last delete of all
-    /// copies, and the puts and withdrawals since then.
+    /// copies, and the puts, renewals and withdrawals since then.
     pub(crate) fn copies(&self, record: &[u8]) -> Vec<Write> {
         let Some(mut last) = self.get(record).cloned() else { return Vec::new() };
         let mut all = std::mem::take(&mut last.passing);
@@ -22,12 +22,14 @@ impl Writes {
         write.only_of = Some(owner);
     }
 
-    /// Has the commit make the writes `before` ahead of the put or the withdrawal of `record`.
-    pub(crate) fn keep_copies(&mut self, record: &[u8], mut before: Vec<Write>) {
+    /// Has the commit make the writes `before` ahead of the write of `kind` that was just made.
+    pub(crate) fn keep_copies(&mut self, record: &[u8], kind: Kind, mut before: Vec<Write>) {
         let Some(at) = self.records.find(record) else { return };
         let (_, write) = self.records.get_mut(at);
-        before.retain(|it| (it.kind, it.only_of) != (write.kind, write.only_of));
+        before.retain(|it| (it.kind, it.only_of) != (kind, write.only_of));
         self.bytes -= write.size(record);
+        // For a renewal, `Writes::set` keeps the earlier kind, which may be another owner's.
+        write.kind = kind;
         write.passing = before;
         self.bytes += write.size(record);
     }

@@ -11,7 +11,7 @@ use crate::subject::Subject;
 use crate::written_keys::WrittenKeys;
 use std::ops::Range;
 use std::sync::Arc;
-use tombolo_core::{Change, Dot, EntryRef, Incarnation, Mark, Millis, Original, Stamp};
+use tombolo_core::{Change, Dot, EntryRef, Incarnation, LeaseId, Mark, Millis, Original, Stamp};
 
 /// Memory in bytes that a write takes beside its key and value.
 const OVERHEAD: usize = 128;
@@ -33,8 +33,8 @@ pub(crate) struct Write {
     /// Number of the attempt that made this write.
     attempt: usize,
     /// For a removal: the value that an earlier attempt had put. It is written all the same, so
-    /// that WATCH and notifications on every node see that the key came and went. For a put or a
-    /// withdrawal in a bag: the [copies](Writes::copies) before it.
+    /// that WATCH and notifications on every node see that the key came and went. For a write of
+    /// one copy in a bag: the [copies](Writes::copies) before it.
     passing: Vec<Write>,
 }
 
@@ -163,6 +163,7 @@ pub(crate) struct Savepoint {
     replaced: usize,
     patches: usize,
     announced: usize,
+    revoked: usize,
     bytes: usize,
 }
 
@@ -189,6 +190,8 @@ pub(crate) struct Writes {
     first: Stamp,
     /// The index of the written keys, once a scan or a count has needed it.
     pub(crate) keys: Option<Box<WrittenKeys>>,
+    /// The leases whose grants these writes delete, in the order of their revocations.
+    pub(crate) revoked: Vec<LeaseId>,
     /// Buffer for the key of a collection's record.
     pub(crate) scratch: Vec<u8>,
     /// See [`Transaction::spare`](crate::Transaction::spare).
@@ -479,6 +482,7 @@ impl Writes {
             replaced: self.replaced.len(),
             patches: self.patches.len(),
             announced: self.announced.as_ref().map_or(0, Vec::len),
+            revoked: self.revoked.len(),
             bytes: self.bytes,
         };
         std::mem::replace(&mut self.savepoint, savepoint)
@@ -522,6 +526,7 @@ impl Writes {
             value[start..][..bytes.len()].copy_from_slice(&bytes);
         }
         self.records.truncate(savepoint.writes);
+        self.revoked.truncate(savepoint.revoked);
         self.bytes = savepoint.bytes;
         self.keys = None;
         // Each copy is made again at its next read, from the writes that are left.
@@ -547,6 +552,7 @@ impl Writes {
         self.keys = None;
         self.is_spared = None;
         self.announced = None;
+        self.revoked.reset();
         self.scratch.reset();
         self.order.reset();
         self.serials = 0;

@@ -14,13 +14,15 @@ use crate::support::{Database, TABLE, command, quote, show, spec_of, strings};
 
 const USER: u64 = 0;
 
+const TERM: Duration = Duration::from_secs(1_000_000);
+
 fn bag(policy: Policy) -> Database {
     let owner_down = OwnerDown::Hide;
     Database::of(&Declaration { kind: Kind::Bag, owner_down, policy, ..Declaration::default() })
 }
 
 fn grant(database: &mut Database) -> LeaseId {
-    database.transact(|at| at.grant_lease(USER, Duration::from_secs(1_000_000)).unwrap())
+    database.transact(|at| at.grant_lease(USER, TERM).unwrap())
 }
 
 fn revoke(database: &mut Database, lease: LeaseId) {
@@ -193,13 +195,47 @@ fn a_scan_of_a_bag_continues_on_another_node() {
     }
 }
 
+#[test]
+fn randomkey_is_charged_for_the_hidden_records_that_it_passes() {
+    const HIDDEN: u64 = 5_000;
+    let owner_down = OwnerDown::Hide;
+    let mut database = Database::of(&Declaration { owner_down, ..Declaration::default() });
+    let lease = grant(&mut database);
+    database.transact(|at| {
+        (0..HIDDEN).for_each(|key| _ = call(at, Some(lease), &format!("set k{key} v")));
+    });
+    revoke(&mut database, lease);
+    database.run("set shown v");
+    let meter = Meter::new(None);
+    meter.begin(Allowance::LONG);
+    database.meter = Some(meter.clone());
+    (0..20).for_each(|_| assert_eq!(database.run("randomkey"), "$5 shown "));
+    assert!(meter.spent() > HIDDEN, "{}", meter.spent());
+}
+
 /// A write to a bag. An owner is the number of a lease, or `None` for the process.
 #[derive(Clone, Debug)]
 enum Change {
-    Add { owner: Option<usize>, key: usize, members: std::ops::Range<usize> },
-    Remove { owner: Option<usize>, key: usize, member: usize },
-    Delete { owner: Option<usize>, key: usize },
-    Expire { key: usize, seconds: u64 },
+    Add {
+        owner: Option<usize>,
+        key: usize,
+        members: std::ops::Range<usize>,
+    },
+    Remove {
+        owner: Option<usize>,
+        key: usize,
+        member: usize,
+    },
+    Delete {
+        owner: Option<usize>,
+        key: usize,
+    },
+    Expire {
+        key: usize,
+        seconds: u64,
+    },
+    /// Revokes a lease, and takes a new one in its place.
+    Revoke(usize),
 }
 
 #[derive(Clone, Debug)]
@@ -231,6 +267,7 @@ fn change() -> impl Strategy<Value = Change> + Clone {
         5 => place().prop_map(|(owner, key, member)| Change::Remove { owner, key, member }),
         2 => place().prop_map(|(owner, key, _)| Change::Delete { owner, key }),
         2 => (0..3_usize, 1..4_u64).prop_map(|(key, seconds)| Change::Expire { key, seconds }),
+        2 => (0..LEASES).prop_map(Change::Revoke),
     ]
     .boxed()
 }
@@ -294,6 +331,12 @@ impl Model {
                 copies.for_each(|(_, left)| *left = Some(seconds));
                 let reply = usize::from(!self.members(key).is_empty());
                 (None, format!("expire {} {seconds}", name(key)), reply)
+            }
+            Change::Revoke(lease) => {
+                assert!(at.revoke_lease(USER, self.leases[lease]).unwrap());
+                self.leases[lease] = at.grant_lease(USER, TERM).unwrap();
+                self.copies.retain(|copy, _| copy.2 != Some(lease));
+                return;
             }
         };
         let lease = owner.map(|owner| self.leases[owner]);

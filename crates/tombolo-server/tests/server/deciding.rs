@@ -284,6 +284,28 @@ fn all_reads_agree_about_a_key_that_the_function_deleted() {
 }
 
 #[apply(simulated)]
+fn no_command_counts_a_key_that_the_function_deleted() {
+    for (consistency, node) in [("eventual", 0), ("eventual", 1), ("ordered", 0), ("ordered", 1)] {
+        let (_fleet, mut clients) = keys_deleted_by_the_function(consistency, 5);
+        let client = &mut clients[node];
+        for line in ["touch gone0", "expire gone0 -1", "copy gone0 other", "persist gone0"] {
+            assert_eq!(insist(client, line), 0, "{line}");
+        }
+        client.refused("rename gone0 other", &["no such key"]);
+        assert_eq!(insist(client, "getdel gone0"), Value::Null);
+        let script = "eval \"return redis.call('del', KEYS[1])\" 1 gone4";
+        for line in ["del gone1", "unlink gone2", "delex gone3", script] {
+            assert_eq!(insist(client, line), 0, "{line}");
+        }
+        // The function fails for `bad`, which therefore exists.
+        assert_eq!(insist(client, "del kept bad"), 2);
+        for key in ["gone1", "gone2", "gone3", "gone4", "kept", "bad"] {
+            assert_eq!(client.call(&format!("tombolo siblings {key}")), json!([]), "{key}");
+        }
+    }
+}
+
+#[apply(simulated)]
 fn a_flush_removes_the_siblings_of_a_key_that_the_function_deleted() {
     let (_fleet, mut clients) = keys_deleted_by_the_function("eventual", 1);
     clients[0].ask("flushdb", "+OK|");

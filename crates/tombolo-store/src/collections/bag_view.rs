@@ -78,13 +78,16 @@ impl BagSnapshot for BagView {
         }
     }
 
-    fn records_of(&self, owner: Incarnation, name: &[u8], see: &mut dyn FnMut(&[u8]) -> bool) {
-        let key = BagKey::new(name);
-        for record in self.trees.records_of(owner, key.prefix()) {
-            if !record.starts_with(key.prefix()) || !see(&record) {
+    fn records_of(&self, owner: Incarnation, prefix: &[u8], see: &mut dyn FnMut(&[u8]) -> bool) {
+        for record in self.trees.records_of(owner, prefix) {
+            if !record.starts_with(prefix) || !see(&record) {
                 return;
             }
         }
+    }
+
+    fn count_all(&self) -> usize {
+        self.trees.by_hash().len()
     }
 
     fn keys(&self, now: Millis) -> usize {

@@ -235,7 +235,7 @@ impl Collections {
     /// no collection, or only leftover records of one.
     pub fn any(&self, dice: u64) -> Option<Collection> {
         let pick = |item: &Record| Collection::unexpired(item.shown().first()?.clone());
-        self.map.any(dice % POSITIONS, |item| !item.shown().is_empty(), pick)
+        self.map.any(dice % POSITIONS, |item| !item.shown().is_empty(), pick, &|_| true)
     }
 
     /// Does what [`Records::due`](tombolo_data::Records::due) describes.

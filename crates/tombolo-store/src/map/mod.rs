@@ -192,11 +192,15 @@ impl<T: Keyed> Map<T> {
     /// Picks a random item: `dice` selects the first candidate, and further ones follow while
     /// `pick` returns `None`. Each item that `counts` accepts has about the same chance. Returns
     /// the result of `pick`.
+    ///
+    /// After each step without a result, `may_go_on` gets the number of items that the step has
+    /// passed. If it returns false, the search ends without a result.
     pub(crate) fn any<R>(
         &self,
         dice: u64,
         counts: impl Fn(&T) -> bool,
         pick: impl Fn(&T) -> Option<R>,
+        may_go_on: &dyn Fn(usize) -> bool,
     ) -> Option<R> {
         // From the beginning of a step, because its last items would have better chances otherwise.
         let begin = self.pin().begin_of_step(dice);
@@ -205,12 +209,16 @@ impl<T: Keyed> Map<T> {
         while let Some(from) = next.filter(|from| !wrapped || *from < begin) {
             let pin = self.pin();
             let step = pin.step(from);
-            let items = step.items.map(|(_, item)| item);
+            let mut passed = 0;
+            let items = step.items.map(|(_, item)| item).inspect(|_| passed += 1);
             let mut found: Vec<Ref<'_, T>> = items.filter(|item| counts(item)).collect();
             let chosen = (dice % found.len().max(1) as u64) as usize;
             found.rotate_left(chosen);
             if let Some(picked) = found.iter().find_map(|item| pick(item)) {
                 return Some(picked);
+            }
+            if !may_go_on(passed) {
+                return None;
             }
             next = step.next.or((!wrapped).then_some(0));
             wrapped |= step.next.is_none();

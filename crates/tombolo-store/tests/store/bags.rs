@@ -56,7 +56,7 @@ fn a_count_sees_whole_batches_and_never_lags_behind_the_records() {
     assert_eq!(count(&*before), 2_602, "a snapshot does not change");
     let emptied = snapshot(&reader);
     assert_eq!([count(&*emptied), emptied.keys(Millis(0))], [0, 0]);
-    emptied.records_of(Incarnation(1), b"room", &mut |_| panic!("the owner has a record"));
+    emptied.records_of(Incarnation(1), b"", &mut |_| panic!("the owner has a record"));
 }
 
 /// A policy that identifies an object by its first byte, and chooses the oldest version.

@@ -54,7 +54,9 @@ fn a_batch_is_invisible_before_its_commit() {
     assert_eq!(read(&reader, b"c"), None);
     assert_eq!(in_order(&reader), [b"a", b"b"]);
     assert_eq!(reader.siblings(b"a", NOW).len(), 1);
-    assert!((0..20).all(|dice| reader.any_key(dice << 40, NOW).as_deref() != Some(b"c")));
+    assert!(
+        (0..20).all(|dice| reader.any_key(dice << 40, NOW, &|_| true).as_deref() != Some(b"c"))
+    );
     let mut walked = 0;
     reader.for_each(NOW, |_, entry| {
         assert_eq!(entry.value, Some(&b"old"[..]));

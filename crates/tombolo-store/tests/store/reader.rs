@@ -113,7 +113,7 @@ fn the_newest_sibling_is_read_even_beside_a_tombstone() {
     store.replace(b"b", &[], Some(event(1, 7, None)));
     store.replace(b"b", &[], Some(event(2, 7, None)));
     assert_eq!(read(&reader, b"b"), None);
-    assert_eq!(reader.any_key(0, NOW).as_deref(), Some(&b"a"[..]));
+    assert_eq!(reader.any_key(0, NOW, &|_| true).as_deref(), Some(&b"a"[..]));
 }
 
 #[test]
@@ -122,13 +122,13 @@ fn an_expired_value_is_hidden_from_every_kind_of_read() {
     writer.event(b"past", Some(b"x"), Some(Millis(NOW.0 - 1)));
     writer.event(b"present", Some(b"x"), Some(NOW));
     writer.event(b"deleted", None, None);
-    assert_eq!(reader.any_key(7, NOW), None);
+    assert_eq!(reader.any_key(7, NOW, &|_| true), None);
     writer.event(b"future", Some(b"x"), Some(Millis(NOW.0 + 1)));
     let visible = BTreeMap::from([(b"future".to_vec(), 1)]);
     assert_eq!(walk(&reader), visible);
     assert_eq!(scan_all(&reader, 1), visible);
     for dice in 0..100 {
-        let key = reader.any_key(dice << 40 | dice, NOW);
+        let key = reader.any_key(dice << 40 | dice, NOW, &|_| true);
         assert_eq!(key.as_deref(), Some(&b"future"[..]));
     }
     for hidden in [&b"past"[..], b"present", b"deleted"] {
@@ -212,7 +212,7 @@ fn any_key_can_return_every_visible_key() {
     let mut found: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for _ in 0..5_000 {
         dice = dice.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        let key = reader.any_key(dice, NOW).expect("twenty are visible");
+        let key = reader.any_key(dice, NOW, &|_| true).expect("twenty are visible");
         *found.entry(key.into_vec()).or_default() += 1;
     }
     assert_eq!(found.len(), 20);
@@ -229,7 +229,7 @@ fn any_key_gives_the_keys_of_a_large_table_like_chances() {
     let mut found: BTreeMap<Box<[u8]>, usize> = BTreeMap::new();
     for _ in 0..100_000 {
         dice = dice.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        let key = reader.any_key(dice.rotate_left(32), NOW).expect("all are visible");
+        let key = reader.any_key(dice.rotate_left(32), NOW, &|_| true).expect("all are visible");
         *found.entry(key).or_default() += 1;
     }
     // With exactly like chances for all, 63 % would be found.
@@ -271,6 +271,6 @@ fn any_key_beside_a_writer_always_finds_one() {
     let mut dice = 0u64;
     beside_a_writer(Order::Hashed, 64, |reader| {
         dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        assert!(reader.any_key(dice, NOW).is_some());
+        assert!(reader.any_key(dice, NOW, &|_| true).is_some());
     });
 }

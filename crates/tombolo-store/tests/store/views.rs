@@ -71,7 +71,7 @@ fn every_read(reader: &Reader) -> Vec<Option<Vec<u8>>> {
         });
         shown.push(one.take());
     }
-    assert_eq!(reader.any_key(3, NOW).is_some(), shown[0].is_some());
+    assert_eq!(reader.any_key(3, NOW, &|_| true).is_some(), shown[0].is_some());
     shown
 }
 
@@ -167,7 +167,7 @@ fn any_key_skips_keys_that_the_view_hides() {
         }
     }
     for dice in 0..20u64 {
-        let key = reader.any_key(dice.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW);
+        let key = reader.any_key(dice.wrapping_mul(0x9e37_79b9_7f4a_7c15), NOW, &|_| true);
         assert_eq!(key.as_deref(), Some(&77u32.to_be_bytes()[..]));
     }
 }

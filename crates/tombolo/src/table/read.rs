@@ -143,6 +143,27 @@ impl RawTable {
         self.records().touch(keys);
     }
 
+    /// Does [`RawTable::len`], but leaves out hidden records, and the grants and terms of leases.
+    pub(crate) fn shown_len(&self) -> usize {
+        let records: &dyn tombolo_data::Records = self.records();
+        if records.owners().is_none() {
+            return self.len();
+        }
+        if let Some(bag) = records.bag(&mut |_| true) {
+            return bag.count_all();
+        }
+        // Only the keys that leases hide have a counter. The lock keeps both counters in step.
+        let counted = self.with(|table| {
+            let hidden = records.hidden_keys().filter(|_| !table.has_hidden_processes())?;
+            Some(records.keys().saturating_sub(hidden))
+        });
+        counted.unwrap_or_else(|| {
+            let mut count = 0;
+            self.for_each(|_, _| count += 1);
+            count
+        })
+    }
+
     /// Calls `see` with every record, in no order. A record that exists during the whole call is
     /// shown exactly once. Members of collections are left out: see [`RawTable::look`].
     pub fn for_each(&self, mut see: impl FnMut(&[u8], RawRecord<'_>)) {

@@ -310,7 +310,7 @@ where
     }
 
     /// Returns the number of objects under all keys. An expired object counts until it is swept,
-    /// some seconds later.
+    /// some seconds later. An object whose owners are all hidden does not count.
     pub fn len(&self) -> usize {
         self.table.len()
     }

@@ -188,14 +188,17 @@ where
     }
 
     /// Returns the number of records. An expired record counts until it is swept, some seconds
-    /// later.
+    /// later. A record that is hidden, because its owner is down or its lease has ended, does not.
+    ///
+    /// This takes constant time, but walks the table while a node that is down has hidden records,
+    /// and for a moment after a lease with many records has ended.
     pub fn len(&self) -> usize {
-        self.raw.len()
+        self.raw.shown_len()
     }
 
     /// True if no key holds a value.
     pub fn is_empty(&self) -> bool {
-        self.raw.is_empty()
+        self.len() == 0
     }
 
     /// Returns the sum of hashes over the live records. Two nodes that have taken in the same

@@ -164,6 +164,32 @@ async fn a_lease_ends_with_its_process_and_belongs_to_one_table() {
 }
 
 #[apply(simulated)]
+async fn len_counts_neither_hidden_records_nor_leases() {
+    const ROOMS: Definition<'_, Bag<String, String>> =
+        Definition::new("rooms").owner_down(OwnerDown::Hide);
+    let mut cluster = Cluster::start(2).await;
+    let far_bag = cluster[1].open(ROOMS).await.unwrap();
+    let far_table = cluster[1].open(ONLINE).await.unwrap();
+    let bag = cluster[0].open(ROOMS).await.unwrap();
+    let table = cluster[0].open(ONLINE).await.unwrap();
+    let bag_lease = bag.lease(HOUR).await.unwrap();
+    let table_lease = table.lease(HOUR).await.unwrap();
+    assert!(bag.is_empty() && table.is_empty());
+    bag.insert("lobby", "ada").lease(&bag_lease).await.unwrap();
+    table.insert("ada", &1).lease(&table_lease).await.unwrap();
+    far_bag.insert("lobby", "bob").await.unwrap();
+    far_table.insert("bob", &1).await.unwrap();
+    assert_eq!([bag.len(), table.len()], [2, 2]);
+    cluster.split(&[1]).await;
+    until("bob is hidden", || bag.count("lobby") == 1 && table.iter().count() == 1).await;
+    assert_eq!([bag.len(), table.len()], [1, 1]);
+    cluster.heal().await;
+    until("bob is back", || [bag.len(), table.len()] == [2, 2]).await;
+    assert_eq!([bag_lease.revoke().await, table_lease.revoke().await], [Ok(true), Ok(true)]);
+    assert_eq!([bag.len(), table.len()], [1, 1]);
+}
+
+#[apply(simulated)]
 async fn a_removal_with_a_lease_takes_only_what_the_lease_has_added_to_a_bag() {
     const ROOMS: Definition<'_, Bag<String, String>> =
         Definition::new("rooms").owner_down(OwnerDown::Hide);

@@ -96,7 +96,7 @@ pub(super) fn getdel(at: &mut Transaction<'_>, args: Args<'_>, reply: &mut Reply
 
 /// Deletes a key if a condition `holds`. Returns true if it has deleted one.
 fn delete_if(at: &mut Transaction<'_>, key: &[u8], holds: bool) -> Result<bool, Failure> {
-    let is_deleted = holds && at.delete(key)?;
+    let is_deleted = holds && at.delete_owned(key)?;
     if is_deleted {
         at.announce(b'g', "del", key);
     }
