@@ -516,7 +516,7 @@ pub struct DeclaredArgs {
     /// last_modified, lua(NAME), resolve(NAME), ignore or yield_island.
     #[arg(long, value_name = "POLICY", value_parser = word::<tombolo::Policy>)]
     pub policy: Option<String>,
-    /// Treatment of records whose node is down: keep or hide. Only a new table can choose.
+    /// Treatment of records whose node is down: keep or hide.
     #[arg(long, value_name = "keep|hide", value_parser = word::<tombolo::OwnerDown>)]
     pub owner_down: Option<String>,
     /// Merge with islands that return: auto, or hold to wait for `tombolo approve`.

@@ -29,8 +29,8 @@ pub fn create(api: &Api, args: &CreateArgs) -> Exit {
 
 /// Runs `tombolo alter`.
 pub fn alter(api: &Api, args: &AlterArgs) -> Exit {
-    let nothing = "nothing to alter. Name what is to change: --policy, --merge, --ttl, \
-                   --consistency, --max-memory or --evict";
+    let nothing = "nothing to alter. Name what is to change: --policy, --owner-down, --merge, \
+                   --ttl, --consistency, --max-memory or --evict";
     ensure!(args.declared != DeclaredArgs::default(), Misuse(nothing.to_owned()));
     declare(api, "tables/alter", &args.table, json!(args.declared))
 }

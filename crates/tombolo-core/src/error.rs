@@ -146,17 +146,24 @@ pub enum AdminError {
     /// The table has collections, which could not be read under the new declaration.
     #[error(
         "table {0:?} has hashes, sets, sorted sets, lists or counters, which need policy=newest \
-         without ttl; delete them first, or create another table"
+         without ttl or owner_down=hide; delete them first, or create another table"
     )]
     Collections(String),
-    /// `owner_down` cannot be altered. `hide` would delete the records of nodes that have
-    /// restarted, and `keep` would make the records of nodes that are down permanent. No check of
-    /// the records can prevent that, because the other side of a partition may have more.
+    /// The table has leases of clients, whose hidden records would be shown.
+    #[error("table {0:?} has leases, which need owner_down=hide; revoke them, or let them end")]
+    Leases(String),
+    /// `owner_down=hide` would hide records at once, and delete those of restarted nodes for good.
     #[error(
-        "owner_down of table {0:?} cannot be altered, because it decides how long the existing \
-         records last; create another table and move the records"
+        "owner_down=hide would lose {records} of the records of table {table:?}, because the nodes \
+         that wrote them are down or have restarted; write these records again or delete them \
+         first, or create another table"
     )]
-    OwnerDown(String),
+    AbsentOwners {
+        /// The name of the table.
+        table: String,
+        /// The number of records whose owner is not up.
+        records: u64,
+    },
     /// The table has reached the limit of 255 alterations.
     #[error("table {0:?} was altered 255 times, which is the most; create another")]
     TooOften(String),
@@ -189,9 +196,6 @@ impl Declaration {
         }
         if ours.encoding != wanted.encoding {
             return Err(AdminError::Encoding(table));
-        }
-        if ours.owner_down != wanted.owner_down {
-            return Err(AdminError::OwnerDown(table));
         }
         if ours.is_strict() != wanted.is_strict() {
             return Err(AdminError::Strict(table));

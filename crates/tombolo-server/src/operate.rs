@@ -193,7 +193,8 @@ pub(crate) async fn alter(
 ) -> Result<(), OperationError> {
     let table = table(node, name)?;
     if changes == DeclarationChanges::default() {
-        let text = "say what to alter: policy, merge, ttl, consistency, max_memory or evict";
+        let text = "say what to alter: policy, owner_down, merge, ttl, consistency, max_memory \
+                    or evict";
         return Err(OperationError::Bad(text.to_owned()));
     }
     let change = |old| changes.clone().over(old);

@@ -444,7 +444,7 @@ fn some_policy(rng: &mut Rng, per: Option<String>) -> Policy {
     }
 }
 
-/// Draws an alteration of `declaration`. The kind and `owner_down` cannot be altered.
+/// Draws an alteration of `declaration`. The kind of table and its storage cannot be altered.
 pub(crate) fn some_alteration(rng: &mut Rng, declaration: &Declaration) -> Declaration {
     let mut altered = some_declaration(rng);
     altered.kind = declaration.kind;
@@ -456,10 +456,8 @@ pub(crate) fn some_alteration(rng: &mut Rng, declaration: &Declaration) -> Decla
             per => Policy::LastModified { per },
         };
     }
-    altered.owner_down = declaration.owner_down;
-    // Some policies cannot be combined with `owner_down=hide`. None of them has `per`.
-    if altered.policy.per().is_none() && altered.check().is_err() {
-        altered.policy = Policy::Newest;
+    if altered.check().is_err() {
+        altered.owner_down = OwnerDown::Keep;
     }
     altered
 }

@@ -198,8 +198,8 @@ fn one_side_of_a_held_table_is_chosen() {
 #[test]
 fn tables_are_altered_while_the_cluster_runs() {
     let nodes = trio(&[]);
-    create(&nodes, &["list", "--kind", "ordered_set", "--owner-down", "hide", "--ttl", "1h"]);
-    let altered = done(&nodes[1], &["alter", "list", "--ttl", "none"]);
+    create(&nodes, &["list", "--kind", "ordered_set", "--policy", "newest", "--ttl", "1h"]);
+    let altered = done(&nodes[1], &["alter", "list", "--owner-down", "hide", "--ttl", "none"]);
     assert_eq!(altered, "table list: kind=ordered_set policy=newest owner_down=hide epoch=1\n");
     wait_until("altered everywhere", || {
         run(&nodes[2], &["status"]).1.lines().any(|line| {
@@ -304,7 +304,7 @@ fn the_status_fails_with_fewer_nodes_than_expected() {
 #[test]
 fn wrong_arguments_are_refused_before_any_request() {
     for (arguments, part) in [
-        (&["alter", "t"][..], "--policy, --merge, --ttl"),
+        (&["alter", "t"][..], "--policy, --owner-down, --merge, --ttl"),
         (&["alter", "t", "--policy", "lww"], "last_writer_wins"),
         (&["alter", "t", "--merge", "maybe"], "auto or hold"),
         (&["alter", "t", "--owner-down", "no"], "keep or hide"),

@@ -19,7 +19,7 @@ pub struct Declaration {
     pub kind: Kind,
     /// The rule for concurrent writes of one key.
     pub policy: Policy,
-    /// The visibility of records whose owner is down. It cannot be altered.
+    /// The visibility of records whose owner is down.
     pub owner_down: OwnerDown,
     /// The rule for islands that meet again after a network split.
     pub merge: Merge,
@@ -344,14 +344,12 @@ impl Declaration {
         Ok(())
     }
 
-    /// True if this declaration can be altered to `other`: kind, encoding, second key and
-    /// `owner_down` stay the same, and both are strict or neither. Two nodes whose declarations
-    /// differ in one of these do not replicate the table, so neither replaces the other.
+    /// True if this declaration can be altered to `other`: kind, encoding and second key stay the
+    /// same, and both are strict or neither.
     pub fn can_become(&self, other: &Declaration) -> bool {
         self.kind == other.kind
             && self.is_strict() == other.is_strict()
             && self.encoding == other.encoding
-            && self.owner_down == other.owner_down
             && self.policy.per() == other.policy.per()
     }
 

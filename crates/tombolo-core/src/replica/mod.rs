@@ -113,6 +113,7 @@ impl<S: Store> Replica<S> {
     pub fn adopt(&mut self, declaration: &Declaration, epochs: Epochs) {
         self.precedence = Precedence::new(declaration, epochs);
         self.has_collections = declaration.shows_collections();
+        self.allows_leases = declaration.owner_down == OwnerDown::Hide;
     }
 
     /// The epoch that events written now belong to.

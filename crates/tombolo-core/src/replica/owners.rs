@@ -93,6 +93,11 @@ impl<S: Store> Replica<S> {
             return BTreeSet::new();
         }
         let hidden: BTreeSet<Incarnation> = self.hidden_owners().collect();
+        if up.is_none() {
+            // The table no longer has `owner_down=hide`, so records of superseded owners are kept.
+            self.owners.superseded.clear();
+            self.owners.purged.clear();
+        }
         let is_switched = self.owners.up.is_some() != up.is_some();
         self.owners.leases.visible.set_processes(up.iter().flatten().copied());
         self.owners.up = up;
@@ -167,6 +172,20 @@ impl<S: Store> Replica<S> {
         let mut purged = core::mem::take(&mut self.owners.purged);
         purged.retain(|owner| self.owned(*owner) > 0);
         self.owners.purged = purged;
+    }
+
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide
+    /// if it had `owner_down=hide`. An expired record counts until it is removed.
+    pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
+        let known = self.origins.iter().chain(self.owners.surplus.keys().copied());
+        let absent: BTreeSet<Incarnation> = known.filter(|owner| !up.contains(owner)).collect();
+        let records = |owner: Incarnation| {
+            // A delete outlasts its owner, so hiding does not affect its tombstone.
+            let tombstones = self.tombstones.of(owner).map_or(0, |dots| dots.len());
+            let expired = self.tombstones.expired_of(owner).map_or(0, |dots| dots.len());
+            self.owned(owner).saturating_sub(tombstones - expired)
+        };
+        absent.into_iter().map(records).sum()
     }
 
     /// Number of live records that belong to `owner`.

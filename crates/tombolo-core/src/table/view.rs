@@ -144,6 +144,12 @@ impl<S: Store> Table<S> {
         self.content.replica().hidden()
     }
 
+    /// Returns the number of records whose owner is not in `up`: those that the table would hide
+    /// if it had `owner_down=hide`.
+    pub fn records_of_absent_owners(&self, up: &BTreeSet<Incarnation>) -> u64 {
+        self.content.replica().records_of_absent_owners(up)
+    }
+
     /// Returns true if a process that is down has hidden records.
     pub fn has_hidden_processes(&self) -> bool {
         !self.content.replica().hidden_processes().is_empty()

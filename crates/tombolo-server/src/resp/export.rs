@@ -106,7 +106,7 @@ fn choose(shared: &Shared) -> (Vec<(u8, RawTable)>, Vec<String>) {
                 let twice = |it| format!("database {it}: its table {name} is database {number}");
                 left_out.extend(numbers.map(twice));
                 if table.hides_collections() {
-                    let note = "the collections that its policy hides; see `tombolo check`";
+                    let note = "the collections that its configuration hides; see `tombolo check`";
                     left_out.push(format!("table {name}: {note}"));
                 }
                 numbered.push((number, table.clone()));

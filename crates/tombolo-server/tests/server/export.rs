@@ -595,7 +595,9 @@ fn the_hidden_records_of_a_node_that_is_down_do_not_count_as_left_out() {
 
 #[test]
 fn an_export_has_or_names_a_hash_that_raced_with_an_alteration() {
-    for (options, is_shown) in [("ttl 3600000", true), ("policy last_writer_wins", false)] {
+    for (options, is_shown) in
+        [("ttl 3600000", true), ("policy last_writer_wins", false), ("owner_down hide", false)]
+    {
         let (servers, mut clients) = declared("index 4");
         cut(&servers);
         clients[0].ask(&format!("tombolo alter t {options}"), "+OK|");

@@ -130,9 +130,8 @@ fn tables_are_created_and_altered() {
     client.refused("tombolo alter t foo bar", &["'foo'", "POLICY"]);
     client.refused("tombolo alter nothing policy newest", &["no table \"nothing\"", "default"]);
     assert_eq!(declared(&mut client), second);
-    client.refused("tombolo alter t OWNER_DOWN keep", &["cannot be altered"]);
-    client.ask("tombolo alter t OWNER_DOWN hide TTL 0", "+OK|");
-    assert_eq!(declared(&mut client), "kind=ordered_set policy=newest owner_down=hide");
+    client.ask("tombolo alter t OWNER_DOWN keep TTL 0", "+OK|");
+    assert_eq!(declared(&mut client), "kind=ordered_set policy=newest owner_down=keep");
 }
 
 #[test]

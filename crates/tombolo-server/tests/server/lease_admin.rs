@@ -147,7 +147,7 @@ fn an_operator_revokes_the_lease_of_any_user() {
         for id in &ids {
             chat.refused(&format!("tombolo lease renew {id}"), &["NOLEASE"]);
         }
-        assert!(ids_in(&admins[0].call("tombolo leases t")).is_empty());
+        until("no lease is left", || admins[0].call("tombolo alter t owner_down keep") == "OK");
     }
 }
 

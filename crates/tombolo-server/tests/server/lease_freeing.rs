@@ -321,6 +321,20 @@ fn ended_leases_go_before_a_write_is_refused() {
 }
 
 #[apply(simulated)]
+fn an_alteration_across_a_partition_makes_no_leased_record_permanent() {
+    let fleet = cluster("");
+    let mut far = fleet.database("n3", 4);
+    fleet.isolate("n3");
+    fleet["n1"].connect().ask("tombolo alter t owner_down keep", "+OK|");
+    let id = far.call("tombolo lease grant 600000");
+    far.ask(&format!("tombolo with {} set ada here", id.as_str().unwrap()), "+OK|");
+    far.ask("set plain 1", "+OK|");
+    fleet.heal();
+    all_reply(&fleet, "mget ada plain", json!([null, "1"]));
+    all_store(&fleet, 1);
+}
+
+#[apply(simulated)]
 fn the_records_of_a_forgotten_node_are_freed_and_return_with_it() {
     let mut fleet = cluster("");
     for name in ["n1", "n2", "n3"] {

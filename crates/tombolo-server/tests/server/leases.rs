@@ -449,6 +449,8 @@ fn a_lease_is_bound_to_its_table() {
         client.ask(&format!("select {name}"), "+OK|");
         assert!(ids.insert(grant(&mut client, 1_000)));
     }
+    client.refused("tombolo alter a owner_down keep", &["has leases"]);
+    until("the lease has ended", || client.call("tombolo alter a owner_down keep") == "OK");
 }
 
 #[apply(simulated)]

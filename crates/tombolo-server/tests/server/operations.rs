@@ -221,43 +221,62 @@ fn eviction_removes_the_records_of_a_lease_but_not_the_lease() {
 }
 
 #[apply(simulated)]
-fn an_alteration_across_a_partition_changes_no_owner_down() {
-    for (before, after) in [("keep", "hide"), ("hide", "keep")] {
-        let fleet = cluster(&format!("owner_down {before}"));
-        let [mut admin, mut writer] = ["n1", "n2"].map(|name| client(&fleet[name]));
-        // The table is empty on the side of n1, so its records cannot be the reason for a refusal.
-        fleet.isolate("n1");
-        insist(&mut writer, "set x v");
-        let line = format!("tombolo alter t owner_down {after}");
-        admin.refused(&line, &["cannot be altered", "create another table"]);
-        fleet.heal();
-        all_reply(&fleet, "get x", json!("v"));
-        all_have(&fleet, "the table is unchanged", |table| table.epoch == 0);
+fn an_alteration_to_hide_deletes_no_record() {
+    let cases = [
+        ("policy newest", "set", "get x", json!("v")),
+        ("policy last_writer_wins", "set", "get x", json!("v")),
+        ("kind bag", "sadd", "smembers x", json!(["v"])),
+    ];
+    let to_hide = "policy newest owner_down hide";
+    for (options, write, read, expected) in cases {
+        let mut fleet = cluster(options);
+        insist(&mut client(&fleet["n2"]), &format!("{write} x v"));
+        restart(&mut fleet, "n2", Duration::ZERO);
+        let mut doomed = client(&fleet["n3"]);
+        insist(&mut doomed, &format!("{write} y v"));
+        all_reply(&fleet, "dbsize", json!(2));
+        kill(&mut fleet, "n3");
+        sleep(Duration::from_secs(20));
+
+        let mut admin = client(&fleet["n1"]);
+        let line = format!("tombolo alter t {to_hide}");
+        admin.refused(&line, &["would lose 2 of the records", "write these records again"]);
+        all_reply(&fleet, "dbsize", json!(2));
+        admin.ask("del y", ":1|");
+        admin.refused(&line, &["would lose 1 of the records"]);
+        insist(&mut admin, &format!("{write} x v"));
+        alter(&fleet, to_hide);
+        sleep(Duration::from_secs(5));
+        all_reply(&fleet, read, expected);
     }
 }
 
 #[apply(simulated)]
-fn a_table_that_hides_does_not_replace_one_that_keeps_after_a_partition() {
-    let mut fleet = Fleet::new(ALL_NODES);
-    // The configuration of n1 was altered more often, so it would win.
-    fleet.isolate("n1");
-    let mut admin = fleet["n1"].connect();
-    insist(&mut admin, "tombolo create t owner_down hide");
-    admin.ask("tombolo alter t max_memory 1mb", "+OK|");
-    insist(&mut fleet["n2"].connect(), "tombolo create t");
-    insist(&mut client(&fleet["n2"]), "set x v");
-    until("n3 has x", || client(&fleet["n3"]).call("get x") == "v");
-    fleet.servers().for_each(|server| server.node.admin().heal());
-    fleet.stop("n2");
-    fleet.start("n2");
-    sleep(Duration::from_secs(30));
-    for (name, expected) in [("n1", Value::Null), ("n2", json!("v")), ("n3", json!("v"))] {
-        // The difference is reported, and no node is ready until an operator has resolved it.
-        assert!(status_of(&fleet[name], "t").conflict.is_some(), "{name}");
-        let mut reader = fleet[name].connect();
-        insist(&mut reader, "select t");
-        assert_eq!(reader.call("get x"), expected, "{name}");
-    }
+fn the_tombstones_of_a_dead_node_do_not_prevent_an_alteration_to_hide() {
+    let mut fleet = cluster("policy last_writer_wins");
+    client(&fleet["n1"]).ask("mset kept v deleted v", "+OK|");
+    kill(&mut fleet, "n3");
+    client(&fleet["n2"]).ask("del deleted", ":1|");
+    kill(&mut fleet, "n2");
+    sleep(Duration::from_secs(20));
+    assert_eq!(status_of(&fleet["n1"], "t").tombstones, 1);
+    alter(&fleet, "policy newest owner_down hide");
+    all_reply(&fleet, "mget kept deleted", json!(["v", null]));
+}
+
+#[apply(simulated)]
+fn freed_records_return_with_their_owner_after_an_alteration_to_keep() {
+    let fleet = cluster("owner_down hide");
+    client(&fleet["n3"]).ask("set k v", "+OK|");
+    all_reply(&fleet, "get k", json!("v"));
+    fleet.isolate("n3");
+    forget(&fleet["n1"], "n3");
+    sleep(Duration::from_secs(60));
+    until("n1 has freed k", || status_of(&fleet["n1"], "t").records == 0);
+    fleet["n1"].connect().ask("tombolo alter t owner_down keep", "+OK|");
+    fleet.heal();
+    sleep(Duration::from_secs(10));
+    all_reply(&fleet, "get k", json!("v"));
 }
 
 #[apply(simulated)]
@@ -351,7 +370,13 @@ fn an_altered_bag_keeps_its_members() {
     let fleet = cluster("kind bag");
     let mut writer = client(&fleet["n2"]);
     let mut members = add_members(&mut writer, 600);
-    let alterations = ["ttl 3600000", "policy last_writer_wins", "max_memory 1mb"];
+    let alterations = [
+        "ttl 3600000",
+        "owner_down hide",
+        "owner_down keep",
+        "policy last_writer_wins",
+        "max_memory 1mb",
+    ];
     for (number, options) in alterations.into_iter().enumerate() {
         alter(&fleet, options);
         all_have_members(&fleet, &members);
@@ -612,14 +637,14 @@ fn a_hash_from_the_other_side_of_an_alteration_is_reported() {
     let is_reported = |server: &Server| {
         server.node.status().risks.iter().any(|risk| risk.name == "hidden_collections")
     };
-    for options in ["policy last_writer_wins", "policy merge_only"] {
+    for options in ["owner_down hide", "policy last_writer_wins", "policy merge_only"] {
         let fleet = cluster("policy newest");
         concurrently(&fleet, [format!("tombolo alter t {options}"), "hset h f v".to_owned()]);
         until("every node reports the hash", || fleet.servers().all(is_reported));
         all_reply(&fleet, "exists h", json!(0));
         sleep(Duration::from_secs(70));
 
-        alter(&fleet, "policy newest");
+        alter(&fleet, "policy newest owner_down keep");
         all_reply(&fleet, "hget h f", json!("v"));
         assert!(!fleet.servers().any(is_reported), "{options}");
     }

@@ -149,6 +149,49 @@ fn records_go_with_their_owner_when_a_newer_process_takes_its_name() {
     );
 }
 
+/// A node that starts has an old declaration of the table. It must drop the decisions about owners
+/// that it made by that declaration when it learns of the alteration.
+#[test]
+fn a_table_that_was_altered_not_to_hide_keeps_the_records_of_earlier_processes() {
+    scenario(
+        2,
+        "declare policy=newest owner_down=hide
+         start all
+         link 0 1
+         wait 60
+         alter 0 policy=newest owner_down=keep
+         rest
+         put 1 a mine
+         wait 20
+         crash 1
+         wait 20
+         restart 1
+         link 0 1
+         wait 200
+         expect 1 a mine
+         expect 0 a mine
+         whole",
+    );
+}
+
+#[test]
+fn a_delete_outlasts_its_owner_after_the_table_was_altered_to_hide() {
+    scenario(
+        3,
+        "declare policy=last_writer_wins
+         start all \n link all \n wait 60
+         put 0 a first \n rest
+         cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2
+         put 0 a older \n wait 20
+         del 1 a \n wait 20
+         alter 2 policy=newest owner_down=hide \n wait 20
+         crash 1 \n wait 20 \n restart 1 \n link 1 2 \n wait 300
+         heal 0 1 \n heal 0 2 \n link 0 1 \n wait 300 \n link 0 2 \n wait 300
+         expect 0 a -
+         whole",
+    );
+}
+
 #[test]
 fn a_write_does_not_replace_what_is_hidden() {
     scenario(
@@ -168,6 +211,33 @@ fn a_write_does_not_replace_what_is_hidden() {
          siblings 0 a mine ours
          outcomes a 0
          alarms 0 0
+         whole",
+    );
+}
+
+/// Regression: a local write kept a hidden record. Every other node removed the record, because it
+/// was older and from an epoch in which the last writer won.
+#[test]
+fn a_newer_write_replaces_a_hidden_value_from_a_last_writer_wins_epoch() {
+    scenario(
+        2,
+        "start all
+         link 0 1
+         wait 60
+         put 1 a mine
+         wait 20
+         alter 0 policy=newest owner_down=hide
+         rest
+         cut 0 1
+         wait 20
+         down 0 1
+         expect 0 a -
+         put 0 a ours
+         siblings 0 a ours
+         heal 0 1
+         wait 300
+         siblings 0 a ours
+         siblings 1 a ours
          whole",
     );
 }

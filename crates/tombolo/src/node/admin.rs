@@ -8,7 +8,7 @@ use crate::snapshot::CatchingUp;
 use crate::table::RawTable;
 use std::convert::Infallible;
 use tombolo_core::Policy;
-use tombolo_core::{AdminError, Declaration, Encoding};
+use tombolo_core::{AdminError, Declaration, Encoding, OwnerDown};
 use tombolo_data::Records;
 use tombolo_status::Latencies;
 
@@ -20,8 +20,8 @@ pub struct Admin<'n> {
 }
 
 impl<'n> Admin<'n> {
-    /// Alters the declaration of a table while the cluster runs: everything except its kind, its
-    /// encoding and `owner_down`. A typed table stays typed.
+    /// Alters the declaration of a table while the cluster runs: everything except its kind and
+    /// its encoding. A typed table stays typed.
     ///
     /// A write is merged under the declaration that its node knew when it made the write. This
     /// holds on every node, in whatever order the writes arrive.
@@ -65,16 +65,23 @@ impl<'n> Admin<'n> {
             if table.is_typed() {
                 new.encoding = Encoding::Typed;
             }
-            old.check_alteration(name, &new)?;
             let restricts_collections = old.takes_collections() && !new.takes_collections()
                 || old.shows_collections() && !new.shows_collections();
             if restricts_collections && !table.records().collections().is_empty() {
                 return Err(AdminError::Collections(name.to_owned()));
             }
+            if new.owner_down != old.owner_down && table.with(|it| it.has_leases()) {
+                return Err(AdminError::Leases(name.to_owned()));
+            }
+            if old.owner_down == OwnerDown::Keep && new.owner_down == OwnerDown::Hide {
+                old.check_alteration(name, &new)?;
+                self.check_owners_are_up(&table)?;
+            }
             if !table.is_strict() {
                 let name = table.declared_name();
                 return self.node.engine().command(|node, now| node.alter(now, name, new));
             }
+            old.check_alteration(name, &new)?;
             if old == new {
                 return Ok(());
             }
@@ -82,6 +89,18 @@ impl<'n> Admin<'n> {
             if self.node.handle.strict.alter(&table, new, epochs, self.node.ack.1).await? {
                 return Ok(());
             }
+        }
+    }
+
+    /// Fails if a record of the table belongs to a process that is not up.
+    ///
+    /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
+    /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
+    fn check_owners_are_up(self, table: &RawTable) -> Result<(), AdminError> {
+        let up = self.node.engine().driver().lock().liveness().up();
+        match table.peek(|machine| machine.records_of_absent_owners(&up)) {
+            0 => Ok(()),
+            records => Err(AdminError::AbsentOwners { table: table.name().to_owned(), records }),
         }
     }
 

@@ -46,12 +46,12 @@ pub(crate) fn hidden_collections(tables: &[RawTable]) -> Option<Risk> {
     }
     let danger = format!(
         "These tables contain hashes, sets, sorted sets, lists, streams or counters that their \
-         policy hides: {}. The collections were written while another node altered the \
+         configuration hides: {}. The collections were written while another node altered the \
          table. Clients cannot read or delete them.",
         some_of(&names)
     );
-    let remedy = "Run `tombolo alter TABLE --policy newest`. Move or delete the collections \
-                  before you alter the table again.";
+    let remedy = "Run `tombolo alter TABLE --policy newest --owner-down keep`. Move or delete the \
+                  collections before you alter the table again.";
     Some(risk("hidden_collections", danger, remedy))
 }
 

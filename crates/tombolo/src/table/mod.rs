@@ -310,17 +310,18 @@ impl RawTable {
         self.rules().has_collections
     }
 
-    /// Returns true if the table contains collections that its policy hides.
+    /// Returns true if the table contains collections that its configuration hides.
     ///
-    /// `ALTER` refuses such a policy, but cannot see beyond a network partition. For example, one
-    /// side sets `last_writer_wins`, while the other side writes a hash to the table.
+    /// `ALTER` refuses such a configuration, but cannot see beyond a network partition. For
+    /// example, one side sets `owner_down=hide`, while the other side writes a hash to the table.
     pub fn hides_collections(&self) -> bool {
         if self.takes_collections() || self.records().collections().is_empty() {
             return false;
         }
         // In other kinds of tables, a key may only look like a record of a collection.
         let policy = tombolo_core::Policy::Newest;
-        Declaration { policy, ..self.declaration() }.shows_collections()
+        let owner_down = tombolo_core::OwnerDown::Keep;
+        Declaration { policy, owner_down, ..self.declaration() }.shows_collections()
     }
 
     /// Returns the time that is left until `expires`.

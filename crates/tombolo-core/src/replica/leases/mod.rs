@@ -81,7 +81,7 @@ impl<S: Store> Replica<S> {
     /// Hides at most `most` leases whose term is over. Shows those again whose term is running
     /// because the clock was set back. Returns true if more leases may be due.
     pub fn time_out_leases(&mut self, most: usize) -> bool {
-        let time = self.expiry_time().0;
+        let time = self.lease_time().0;
         let index = &self.owners.leases;
         let over = index.queue(LeasePhase::Live).take_while(|(until, _)| *until <= time);
         let back = index.queue(LeasePhase::TimedOut).rev().take_while(|(until, _)| *until > time);
@@ -92,10 +92,19 @@ impl<S: Store> Replica<S> {
         is_full
     }
 
+    /// The time that terms are compared with.
+    ///
+    /// A table without `owner_down=hide` can have leases if the alteration was concurrent with
+    /// their grants. Nobody can renew those leases, so all their terms count as over.
+    fn lease_time(&self) -> Millis {
+        if self.allows_leases { self.expiry_time() } else { Millis(u64::MAX) }
+    }
+
     /// Reads the grant and the term of a lease, and moves it to its phase. Returns true if the
     /// lease has turned.
     fn refresh_lease(&mut self, id: LeaseId) -> bool {
         let (granted, until) = self.read_lease(id);
+        let time = self.lease_time();
         let now = self.expiry_time();
         let is_revoked = self.is_lease_revoked(id);
         let index = &mut self.owners.leases;
@@ -115,7 +124,7 @@ impl<S: Store> Replica<S> {
         let has_arrival = core::mem::take(&mut state.has_arrival);
         let unchanged = (state.phase, state.order);
         let (phase, order) = match (granted, state.phase) {
-            (Some(lease), _) if lease.is_live(now) => (LeasePhase::Live, until.0),
+            (Some(lease), _) if lease.is_live(time) => (LeasePhase::Live, until.0),
             (Some(_), _) if until > Millis(0) => (LeasePhase::TimedOut, until.0),
             _ if state.records + state.bookkeeping == 0 => (LeasePhase::Freed, now.0),
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),

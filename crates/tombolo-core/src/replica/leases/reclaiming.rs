@@ -89,7 +89,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns a lease whose term ended at least `max_drift` ago, and that still has its grant.
     pub fn next_timed_out_lease(&self, max_drift: u64) -> Option<LeaseId> {
-        let ended = self.expiry_time().0.checked_sub(max_drift)?;
+        let ended = self.lease_time().0.checked_sub(max_drift)?;
         self.owners.leases.first_due(LeasePhase::TimedOut, ended)
     }
 
@@ -239,7 +239,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns true if the stored term of a lease is not over, with or without the grant.
     pub fn is_term_running(&self, id: LeaseId) -> bool {
-        self.owners.leases.leases.get(&id).is_some_and(|state| self.expiry_time() < state.until)
+        self.owners.leases.leases.get(&id).is_some_and(|state| self.lease_time() < state.until)
     }
 
     /// Returns the lease that the event `dot` of `key` belongs to, if the key has that event.

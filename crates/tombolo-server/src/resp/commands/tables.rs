@@ -32,7 +32,7 @@ pub(super) const ROWS: &[Row] = &[
          [ENCODING bytes|typed] [INDEX number]",
         "Creates a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(alter), Spec::server("tombolo|alter", -3, ADMIN, Group::Server,
-        "name [POLICY policy] [MERGE auto|hold] [TTL milliseconds|0] \
+        "name [POLICY policy] [OWNER_DOWN keep|hide] [MERGE auto|hold] [TTL milliseconds|0] \
          [CONSISTENCY eventual|ordered|zonal] [MAX_MEMORY bytes|0] [EVICT policy]",
         "Alters a table on every node.").scope(|_| Scope::Named(2))),
     later(boxed!(drop), Spec::server("tombolo|drop", 3, ADMIN, Group::Server, "table",
