@@ -1,5 +1,5 @@
 """Random commands of every type on the islands of a cluster, and a comparison after each change of
-the islands: the data on every node must follow the rules of docs/types.md.
+the islands: the data on every node must follow the rules of docs/reference/data-types.md.
 
 Commands are sent one after the other, so the causal context of each command is known.
 """

@@ -29,7 +29,7 @@ WHILE_DEAD, END = (0.6, 0.75), (0.85, 1)
 USED, RESIDENT, TIME = "used memory, MiB", "resident memory, MiB", "processor time per command, µs"
 # A figure is flat if it stays below its start times the factor, plus the margin.
 FLAT = {USED: (1.2, 1), RESIDENT: (1.2, 8), TIME: (1.5, 0)}
-# Memory in MiB that may wait for a dead member, by docs/types.md: 2 of leftovers, and 3 of deletes
+# Memory in MiB that may wait for a dead member, by docs/reference/data-types.md: 2 of leftovers, and 3 of deletes
 # that are remembered.
 WAITING = 5
 # The client does the same work in every round, so its processor time shows the machine's speed.

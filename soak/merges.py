@@ -1,4 +1,4 @@
-"""The rules of docs/types.md: an observed-remove set of entries for each key.
+"""The rules of docs/reference/data-types.md: an observed-remove set of entries for each key.
 
 Each island tracks its live entries and all entries that it has ever seen. When two islands join,
 an entry survives unless one island has seen and removed that entry.

@@ -32,7 +32,7 @@ import urllib.request
 from nodes import wait_for
 
 ROOT = pathlib.Path(__file__).parent.parent
-PAGE = ROOT / "docs/programs.md"
+PAGE = ROOT / "docs/reference/libraries.md"
 PROBES = ROOT / "soak/probes"
 BASE = int(os.environ.get("PORTS", "8540"))
 # The nodes have the same ports on different addresses, as they have behind a name.
@@ -73,7 +73,7 @@ def redis_cli(server, *words):
 
 
 class Nodes:
-    """Three nodes behind the HAProxy of docs/failover.md."""
+    """Three nodes behind the HAProxy of docs/how-to/failover.md."""
 
     def __init__(self, binary, folder, strict):
         self.binary, self.folder, self.strict = binary, folder, strict
@@ -100,7 +100,7 @@ class Nodes:
 
     def configuration(self):
         """Extracts the HAProxy configuration from the page and fills in these nodes' ports."""
-        page = (ROOT / "docs/failover.md").read_text()
+        page = (ROOT / "docs/how-to/failover.md").read_text()
         recipe = re.search(r"```haproxy\n(.*?)```", page, re.DOTALL)[1]
         recipe = recipe.replace("*:6379", "%s:%d" % BALANCER)
         recipe = re.sub(r".*check-ssl.*\n", "", recipe)
@@ -276,7 +276,7 @@ def check_job_ids_in_split(nodes):
     level = "strict" if nodes.strict else "ordered"
     print(f"BullMQ on both sides, {level} | {lines[-1]}", flush=True)
     if lines[-1].endswith(": 0 ids twice, 0 lost") != nodes.strict or "ids twice" not in lines[-1]:
-        raise SystemExit("docs/programs.md is wrong about BullMQ in a split")
+        raise SystemExit("docs/reference/libraries.md is wrong about BullMQ in a split")
 
 
 def try_with_sentinel(nodes, _server, command, name):
@@ -425,7 +425,7 @@ def check(rows):
         if not has_passed or any(it in remark and it not in known for it in WEAKNESSES):
             worse.append(name)
     if worse:
-        raise SystemExit(f"worse than docs/programs.md says: {', '.join(worse)}")
+        raise SystemExit(f"worse than docs/reference/libraries.md says: {', '.join(worse)}")
     working = sum(result == "works" for *_, result, _ in rows)
     print(f"{working} programs work, and {len(rows) - working} partly")
 
@@ -437,7 +437,7 @@ def main():
     options.add_argument("--by-name", action="store_true",
                          help="connect to a name with three addresses, and not to HAProxy")
     options.add_argument("--check", action="store_true",
-                         help="compare the results with docs/programs.md, and do not write it")
+                         help="compare the results with docs/reference/libraries.md, and do not write it")
     options = options.parse_args()
     with tempfile.TemporaryDirectory(prefix="tombolo-programs-") as folder:
         redis = subprocess.Popen(["redis-server", "--port", str(REDIS[1]), "--bind", REDIS[0],

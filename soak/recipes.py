@@ -56,24 +56,24 @@ def start_prometheus(shell, configuration, port):
 
 
 def three_machines(folder):
-    """docs/cluster.md, and then the recipes that need such a cluster."""
+    """docs/how-to/cluster.md, and then the recipes that need such a cluster."""
     plain = Shell(folder)
-    plain.run(quoted("cluster.md", "certs init").replace("--host", "--host tombolo.example --host"))
+    plain.run(quoted("how-to/cluster.md", "certs init").replace("--host", "--host tombolo.example --host"))
     shutil.copy(folder / "certs/ca.pem", folder)
-    configuration = quoted("alerts.md", "scrape_configs")
+    configuration = quoted("how-to/troubleshoot.md", "scrape_configs")
     wait_for_prometheus = start_prometheus(plain, configuration, 9090)
     machines = {name: Shell(folder, address) for name, address in NODES.items()}
     nodes = []
     for name, address in NODES.items():
-        settings = quoted("cluster.md", "data-dir =") + quoted("failover.md", "sentinel =")
+        settings = quoted("how-to/cluster.md", "data-dir =") + quoted("how-to/failover.md", "sentinel =")
         settings = settings.replace("node-1", name).replace("/etc/tombolo", "certs")
         settings = settings.replace('advertise = "10.0.0.1', f'advertise = "{address}')
         (folder / f"{name}.toml").write_text(settings.replace("/var/lib/tombolo", name))
         serve = f"exec tombolo serve --config {name}.toml --name {name}"
         nodes.append(machines[name].start(serve))
-    operator = Shell(folder, profile=quoted("cluster.md", "alias redis-cli"))
+    operator = Shell(folder, profile=quoted("how-to/cluster.md", "alias redis-cli"))
     operator.wait_for("tombolo status", "whole: 3 nodes")
-    assert "PONG" in plain.run(f"echo {PASSWORD} | " + quoted("cluster.md", "--askpass"))
+    assert "PONG" in plain.run(f"echo {PASSWORD} | " + quoted("how-to/cluster.md", "--askpass"))
     # Otherwise all that follows could pass without TLS or the password.
     assert "TLS" in plain.run("redis-cli -h node-1 -p 7379 ping || true")
     assert "NOAUTH" in operator.run("unset REDISCLI_AUTH; redis-cli get key")
@@ -81,8 +81,8 @@ def three_machines(folder):
     move_from_redis(folder, operator)
     commands(plain, operator)
     # On a node's own machine, only the commands that ask other nodes need more.
-    machines["node-1"].run(quoted("splits.md", "create carts"))
-    machines["node-1"].run(quoted("splits.md", "cart:17 tent"))
+    machines["node-1"].run(quoted("how-to/resolve-conflicts.md", "create carts"))
+    machines["node-1"].run(quoted("how-to/resolve-conflicts.md", "cart:17 tent"))
     assert "--ca FILE" in machines["node-1"].run("tombolo verify || true")
     wait_for_prometheus()
     failover(plain, nodes[0])
@@ -111,7 +111,7 @@ def start_redis(folder):
 
 
 def move_from_redis(folder, operator):
-    page = "from/redis.md"
+    page = "how-to/from/redis.md"
     servers = start_redis(folder)
     profile = quoted(page, "OLD=").replace(f"REDISCLI_AUTH={PASSWORD}", "REDISCLI_AUTH=of-redis")
     shell = Shell(folder, profile=profile)
@@ -139,25 +139,25 @@ def move_from_redis(folder, operator):
 
 def commands(plain, operator):
     """The commands that other pages show for a running cluster."""
-    operator.run(quoted("backups.md", "tombolo backup"))
-    operator.run("redis-cli del before\n" + quoted("backups.md", "tombolo restore"))
+    operator.run(quoted("how-to/backups.md", "tombolo backup"))
+    operator.run("redis-cli del before\n" + quoted("how-to/backups.md", "tombolo restore"))
     assert operator.run("redis-cli get before") == "1\n"
-    operator.run(quoted("backups.md", "redis-cli --rdb dump.rdb"))
-    assert "equal" in operator.run(quoted("backups.md", "tombolo verify"))
-    operator.run(quoted("upgrading.md", "upgrade finish"))
-    strict = quoted("consistency.md", "TOMBOLO CREATE jobs").splitlines()[-1]
+    operator.run(quoted("how-to/backups.md", "redis-cli --rdb dump.rdb"))
+    assert "equal" in operator.run(quoted("how-to/backups.md", "tombolo verify"))
+    operator.run(quoted("how-to/upgrade.md", "upgrade finish"))
+    strict = quoted("reference/consistency.md", "TOMBOLO CREATE jobs").splitlines()[-1]
     assert operator.run(strict) == "OK\n"
-    assert operator.run(quoted("security.md", "SETUSER shop")).startswith("OK\nOK\n")
+    assert operator.run(quoted("how-to/security.md", "SETUSER shop")).startswith("OK\nOK\n")
     operator.run("redis-cli acl setuser report +tombolo")
-    assert '"whole"' in plain.run(quoted("http.md", "curl --cacert"), PASSWORD="another one")
+    assert '"whole"' in plain.run(quoted("reference/http.md", "curl --cacert"), PASSWORD="another one")
     for path in ("NODE:7380/ready?", "ca.pem https://NODE"):
-        plain.wait_for(quoted("alerts.md", path).replace("NODE", "node-2"), '"ready": true')
+        plain.wait_for(quoted("how-to/troubleshoot.md", path).replace("NODE", "node-2"), '"ready": true')
 
 
 def failover(shell, first_node):
-    """Every client of docs/failover.md goes on when its node is killed."""
+    """Every client of docs/how-to/failover.md goes on when its node is killed."""
     def start_haproxy(name, port):
-        recipe = quoted("failover.md", f"listen {name}").replace("/etc/haproxy/", "")
+        recipe = quoted("how-to/failover.md", f"listen {name}").replace("/etc/haproxy/", "")
         recipe = recipe.replace("*:6379", f"*:{port}") + "    option log-health-checks\n"
         (shell.folder / f"{name}.cfg").write_text(recipe)
         return shell.start(f"exec haproxy -db -f {name}.cfg")
@@ -165,14 +165,14 @@ def failover(shell, first_node):
     balancer = start_haproxy("tombolo", 6379)
     spreader = start_haproxy("spread", 6380)
     authority = str(shell.folder / "ca.pem")
-    url = quoted("failover.md", "rediss://").replace("PASSWORD", PASSWORD)
+    url = quoted("how-to/failover.md", "rediss://").replace("PASSWORD", PASSWORD)
     sentinel = {"redis": redis, "password": PASSWORD}
-    exec(quoted("failover.md", "redis.Sentinel").replace("ca.pem", authority), sentinel)
+    exec(quoted("how-to/failover.md", "redis.Sentinel").replace("ca.pem", authority), sentinel)
     clients = [sentinel["client"], redis.from_url(url, ssl_ca_certs=authority),
                redis.Redis("localhost", password=PASSWORD, ssl=True, ssl_ca_certs=authority)]
     (shell.folder / "list.js").write_text(f"""
         const [fs, Redis, password] = [require("fs"), require("ioredis"), "{PASSWORD}"];
-        {quoted("failover.md", "new Redis(")}
+        {quoted("how-to/failover.md", "new Redis(")}
         client.on("ready", () => client.info("server").then(console.log));
     """)
     ioredis = shell.start("exec node list.js", NODE_PATH=os.environ["TOMBOLO_TEST_NODE_PATH"])
@@ -204,12 +204,12 @@ def failover(shell, first_node):
 
 
 def two_machines(folder):
-    """The last of the three set-ups in docs/security.md."""
+    """The last of the three set-ups in docs/how-to/security.md."""
     shell = Shell(folder)
-    secret = shell.run(quoted("security.md", "once for the secret")).strip()
-    settings = quoted("security.md", "# node.toml").replace("what tombolo secret printed", secret)
+    secret = shell.run(quoted("how-to/security.md", "once for the secret")).strip()
+    settings = quoted("how-to/security.md", "# node.toml").replace("what tombolo secret printed", secret)
     settings = settings.replace("what it printed the second time", PASSWORD)
-    init, issue, serve, ping = quoted("security.md", "certs init").splitlines()
+    init, issue, serve, ping = quoted("how-to/security.md", "certs init").splitlines()
     shell.run(init)
     for name, address in PAIR.items():
         node = name.removesuffix(".example")
@@ -218,7 +218,7 @@ def two_machines(folder):
         (folder / f"{node}.toml").write_text(own)
         command = serve.replace("node-1", node).replace("node.toml", f"{node}.toml")
         Shell(folder, address).start(f"exec {command} --name {node}")
-    shell.wait_for(quoted("security.md", "tombolo status --http"), "whole: 2 nodes")
+    shell.wait_for(quoted("how-to/security.md", "tombolo status --http"), "whole: 2 nodes")
     shell.wait_for(f"echo {PASSWORD} | {ping}", "PONG")
 
 
@@ -310,18 +310,18 @@ def probe(address, container, request):
 
 
 def chart(folder):
-    """The chart with the TLS of docs/installing.md: pods, probes, Prometheus and the Job."""
+    """The chart with the TLS of docs/how-to/install.md: pods, probes, Prometheus and the Job."""
     assert shutil.which("helm"), "helm is missing. Install it: https://helm.sh/docs/intro/install/"
     shell = Shell(folder)
     cluster = Kubernetes(shell)
-    cluster.follow(quoted("installing.md", "--from-literal=password"))
-    install = cluster.follow(quoted("installing.md", "--set tlsSecretName"))
+    cluster.follow(quoted("how-to/install.md", "--from-literal=password"))
+    install = cluster.follow(quoted("how-to/install.md", "--set tlsSecretName"))
     pod = cluster.apply(cluster.render(install, "--no-hooks"), "StatefulSet")
     [container] = pod["spec"]["containers"]
     notes = pod["metadata"]["annotations"]
     job = {"job_name": "tombolo", "scheme": notes["prometheus.io/scheme"], "static_configs": [
         {"targets": [f"{address}:{notes['prometheus.io/port']}" for address in PODS.values()]}]}
-    job |= yaml.safe_load(quoted("installing.md", "tls_config"))
+    job |= yaml.safe_load(quoted("how-to/install.md", "tls_config"))
     wait_for_prometheus = start_prometheus(shell, yaml.dump({"scrape_configs": [job]}), 9091)
     machines = {name: Shell(folder, address) for name, address in PODS.items()}
     for name, machine in machines.items():
@@ -331,7 +331,7 @@ def chart(folder):
             until(lambda: probe(address, container, container[kind]["httpGet"]), "passes")
     write = "redis-cli --tls --cacert certs/ca.pem -h tombolo -p 7379 set key value"
     assert shell.run(write, REDISCLI_AUTH=cluster.secrets["tombolo"]["password"]) == "OK\n"
-    _, _, name, _, _, *verify = quoted("installing.md", "/tombolo verify").split()
+    _, _, name, _, _, *verify = quoted("how-to/install.md", "/tombolo verify").split()
     assert "equal" in cluster.start(machines[name], name, pod, container, verify).finish()
     wait_for_prometheus()
 

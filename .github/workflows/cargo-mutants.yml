@@ -1,5 +1,5 @@
 # Tests three samples of generated mutants for each pure crate. Every run takes the next three
-# samples, so the runs work through all mutants in turn. docs/reliability.md explains the check.
+# samples, so the runs work through all mutants in turn. docs/internals/reliability.md explains the check.
 name: cargo-mutants
 on:
   schedule:

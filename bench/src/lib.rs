@@ -34,20 +34,20 @@ mod book {
     struct Readme;
     #[doc = include_str!("../../crates/tombolo/README.md")]
     struct ReadmeOfTheCrate;
-    #[doc = include_str!("../../docs/getting-started.md")]
+    #[doc = include_str!("../../docs/tutorials/getting-started.md")]
     struct GettingStarted;
-    #[doc = include_str!("../../docs/tutorial.md")]
+    #[doc = include_str!("../../docs/tutorials/rust-service.md")]
     struct Tutorial;
-    #[doc = include_str!("../../docs/from/cets.md")]
+    #[doc = include_str!("../../docs/how-to/from/cets.md")]
     struct Cets;
-    #[doc = include_str!("../../docs/from/groot.md")]
+    #[doc = include_str!("../../docs/how-to/from/groot.md")]
     struct Groot;
-    #[doc = include_str!("../../docs/from/hazelcast.md")]
+    #[doc = include_str!("../../docs/how-to/from/hazelcast.md")]
     struct Hazelcast;
-    #[doc = include_str!("../../docs/from/lbm_kv.md")]
+    #[doc = include_str!("../../docs/how-to/from/lbm_kv.md")]
     struct LbmKv;
-    #[doc = include_str!("../../docs/from/mnesplit.md")]
+    #[doc = include_str!("../../docs/how-to/from/mnesplit.md")]
     struct Mnesplit;
-    #[doc = include_str!("../../docs/from/pekko.md")]
+    #[doc = include_str!("../../docs/how-to/from/pekko.md")]
     struct Pekko;
 }

@@ -16,7 +16,7 @@ tests:
               job: tombolo
             exp_annotations:
               summary: Nodes of tombolo cannot hear each other
-              runbook: docs/alerts.md#tombolosplit
+              runbook: docs/how-to/troubleshoot.md#tombolosplit
   - name: TomboloMemberDown
     interval: 1m
     input_series:
@@ -31,7 +31,7 @@ tests:
               job: tombolo
             exp_annotations:
               summary: A node of tombolo has ended without a goodbye
-              runbook: docs/alerts.md#tombolomemberdown
+              runbook: docs/how-to/troubleshoot.md#tombolomemberdown
   - name: TomboloNotReady
     interval: 1m
     input_series:
@@ -47,7 +47,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: n1 serves nobody
-              runbook: docs/alerts.md#tombolonotready
+              runbook: docs/how-to/troubleshoot.md#tombolonotready
   - name: TomboloNotServing
     interval: 1m
     input_series:
@@ -84,7 +84,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: n1 is ready, but does not serve
-              runbook: docs/alerts.md#tombolonotserving
+              runbook: docs/how-to/troubleshoot.md#tombolonotserving
   - name: TomboloUnreachable
     interval: 1m
     input_series:
@@ -100,7 +100,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: n1 does not answer Prometheus
-              runbook: docs/alerts.md#tombolounreachable
+              runbook: docs/how-to/troubleshoot.md#tombolounreachable
   - name: TomboloBehind
     interval: 1m
     input_series:
@@ -117,7 +117,7 @@ tests:
               node: n2
             exp_annotations:
               summary: n1 lacks the writes of n2 of the last 30s
-              runbook: docs/alerts.md#tombolobehind
+              runbook: docs/how-to/troubleshoot.md#tombolobehind
   - name: TomboloSiteLags
     interval: 1m
     input_series:
@@ -142,13 +142,13 @@ tests:
               site: ap
             exp_annotations:
               summary: Site ap lacks the writes of the last 30s
-              runbook: docs/alerts.md#tombolositelags
+              runbook: docs/how-to/troubleshoot.md#tombolositelags
           - exp_labels:
               severity: warning
               job: tombolo
             exp_annotations:
               summary: Site (no zone) lacks the writes of the last 15s
-              runbook: docs/alerts.md#tombolositelags
+              runbook: docs/how-to/troubleshoot.md#tombolositelags
   - name: TomboloQueueOverflows
     interval: 1m
     input_series:
@@ -165,7 +165,7 @@ tests:
               peer: n2
             exp_annotations:
               summary: n2 cannot take the writes of n1
-              runbook: docs/alerts.md#tomboloqueueoverflows
+              runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
   - name: TomboloConflictsWait
     interval: 1m
     input_series:
@@ -181,7 +181,7 @@ tests:
               table: carts
             exp_annotations:
               summary: 2 keys of table carts wait for a decision
-              runbook: docs/alerts.md#tomboloconflictswait
+              runbook: docs/how-to/troubleshoot.md#tomboloconflictswait
   - name: TomboloConflictFunctionMissing
     interval: 1m
     input_series:
@@ -197,7 +197,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Table carts lacks its conflict function
-              runbook: docs/alerts.md#tomboloconflictfunctionmissing
+              runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
   - name: TomboloTableApart
     interval: 1m
     input_series:
@@ -213,7 +213,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Table carts waits to be joined
-              runbook: docs/alerts.md#tombolotableapart
+              runbook: docs/how-to/troubleshoot.md#tombolotableapart
   - name: TomboloMergeLacksMemory
     interval: 1m
     input_series:
@@ -229,7 +229,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Table carts lacks 64MiB to merge
-              runbook: docs/alerts.md#tombolomergelacksmemory
+              runbook: docs/how-to/troubleshoot.md#tombolomergelacksmemory
   - name: TomboloBudgetExceeded
     interval: 1m
     input_series:
@@ -245,7 +245,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Table carts gives up what it has kept for an absent node
-              runbook: docs/alerts.md#tombolobudgetexceeded
+              runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
       - eval_time: 20m
         alertname: TomboloBudgetExceeded
   - name: TomboloDeclaredDifferently
@@ -263,7 +263,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Nodes declare table carts in different ways
-              runbook: docs/alerts.md#tombolodeclareddifferently
+              runbook: docs/how-to/troubleshoot.md#tombolodeclareddifferently
   - name: TomboloTablesDiffer
     interval: 1m
     input_series:
@@ -283,7 +283,7 @@ tests:
               table: carts
             exp_annotations:
               summary: Nodes hold different content in table carts
-              runbook: docs/alerts.md#tombolotablesdiffer
+              runbook: docs/how-to/troubleshoot.md#tombolotablesdiffer
   - name: TomboloClockWrong
     interval: 1m
     input_series:
@@ -299,7 +299,7 @@ tests:
               node: n2
             exp_annotations:
               summary: The clock of n2 is wrong by 1h 0m 0s
-              runbook: docs/alerts.md#tomboloclockwrong
+              runbook: docs/how-to/troubleshoot.md#tomboloclockwrong
   - name: TomboloDiscoveryFails
     interval: 1m
     input_series:
@@ -315,7 +315,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: n1 cannot look for other nodes
-              runbook: docs/alerts.md#tombolodiscoveryfails
+              runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
   - name: TomboloLedgerFull
     interval: 1m
     input_series:
@@ -338,7 +338,7 @@ tests:
               table: carts
             exp_annotations:
               summary: The conflict ledger of table carts drops entries
-              runbook: docs/alerts.md#tombololedgerfull
+              runbook: docs/how-to/troubleshoot.md#tombololedgerfull
   - name: TomboloMemoryFull
     interval: 1m
     input_series:
@@ -356,7 +356,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: The memory of n1 is 90% full
-              runbook: docs/alerts.md#tombolomemoryfull
+              runbook: docs/how-to/troubleshoot.md#tombolomemoryfull
   - name: TomboloCertificateExpires
     interval: 1m
     input_series:
@@ -377,7 +377,7 @@ tests:
               shown_to: clients
             exp_annotations:
               summary: The certificate of n1 for clients expires in 1d 0h 0m 0s
-              runbook: docs/alerts.md#tombolocertificateexpires
+              runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
           - exp_labels:
               severity: warning
               job: tombolo
@@ -386,7 +386,7 @@ tests:
               authority: "true"
             exp_annotations:
               summary: The authority of n1 for nodes expires in 1d 0h 0m 0s
-              runbook: docs/alerts.md#tombolocertificateexpires
+              runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
   - name: TomboloStrictUnavailable
     interval: 1m
     input_series:
@@ -404,7 +404,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "n1 has no majority for strict tables"
-              runbook: docs/alerts.md#tombolostrictunavailable
+              runbook: docs/how-to/troubleshoot.md#tombolostrictunavailable
   - name: TomboloStrictAlarm
     interval: 1m
     input_series:
@@ -422,7 +422,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "The strict tables of n1 need an operator"
-              runbook: docs/alerts.md#tombolostrictalarm
+              runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
   - name: TomboloStrictVoterAway
     interval: 1m
     input_series:
@@ -439,7 +439,7 @@ tests:
               job: tombolo
             exp_annotations:
               summary: "Voters of tombolo are away: 1"
-              runbook: docs/alerts.md#tombolostrictvoteraway
+              runbook: docs/how-to/troubleshoot.md#tombolostrictvoteraway
   - name: TomboloStrictBehind
     interval: 1m
     input_series:
@@ -457,7 +457,7 @@ tests:
               node: n2
             exp_annotations:
               summary: "n2 lacks 5000 entries of the strict tables"
-              runbook: docs/alerts.md#tombolostrictbehind
+              runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
   - name: TomboloStrictBehind allows the entries of one second
     interval: 1m
     input_series:
@@ -477,7 +477,7 @@ tests:
               node: slow
             exp_annotations:
               summary: slow lacks 9000 entries of the strict tables
-              runbook: docs/alerts.md#tombolostrictbehind
+              runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
   - name: TomboloTooFewNodes
     interval: 1m
     input_series:
@@ -496,7 +496,7 @@ tests:
               job: tombolo
             exp_annotations:
               summary: "Too few nodes of tombolo are up: 1"
-              runbook: docs/alerts.md#tombolotoofewnodes
+              runbook: docs/how-to/troubleshoot.md#tombolotoofewnodes
   - name: TomboloSnapshotFails
     interval: 1m
     input_series:
@@ -514,7 +514,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "n1 cannot write snapshots"
-              runbook: docs/alerts.md#tombolosnapshotfails
+              runbook: docs/how-to/troubleshoot.md#tombolosnapshotfails
   - name: TomboloSnapshotOld
     interval: 1m
     input_series:
@@ -534,7 +534,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "The snapshots of n1 are 10m 0s old"
-              runbook: docs/alerts.md#tombolosnapshotold
+              runbook: docs/how-to/troubleshoot.md#tombolosnapshotold
   - name: TomboloClientsNearLimit
     interval: 1m
     input_series:
@@ -554,7 +554,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "n1 has 90% of the clients that it accepts"
-              runbook: docs/alerts.md#tomboloclientsnearlimit
+              runbook: docs/how-to/troubleshoot.md#tomboloclientsnearlimit
   - name: TomboloCommandsFail
     interval: 1m
     input_series:
@@ -575,7 +575,7 @@ tests:
               code: OOM
             exp_annotations:
               summary: "Clients of n1 get OOM"
-              runbook: docs/alerts.md#tombolocommandsfail
+              runbook: docs/how-to/troubleshoot.md#tombolocommandsfail
   - name: TomboloCommandsSlow
     interval: 1m
     input_series:
@@ -599,7 +599,7 @@ tests:
               instance: n1
             exp_annotations:
               summary: "More than 1 % of the commands on n1 take over 100 ms"
-              runbook: docs/alerts.md#tombolocommandsslow
+              runbook: docs/how-to/troubleshoot.md#tombolocommandsslow
   - name: TomboloUpgradeUnfinished
     interval: 1m
     input_series:
@@ -622,4 +622,4 @@ tests:
               job: tombolo
             exp_annotations:
               summary: The upgrade of tombolo began over a week ago, and is not finished
-              runbook: docs/alerts.md#tomboloupgradeunfinished
+              runbook: docs/how-to/troubleshoot.md#tomboloupgradeunfinished

@@ -1,4 +1,4 @@
-# Alerts for a cluster whose job is called `tombolo`. docs/alerts.md says what to do about each.
+# Alerts for a cluster whose job is called `tombolo`. docs/how-to/troubleshoot.md says what to do about each.
 groups:
   - name: tombolo
     rules:
@@ -9,7 +9,7 @@ groups:
           severity: critical
         annotations:
           summary: "Nodes of {{ $labels.job }} cannot hear each other"
-          runbook: docs/alerts.md#tombolosplit
+          runbook: docs/how-to/troubleshoot.md#tombolosplit
       - alert: TomboloMemberDown
         expr: 'max by (job) (tombolo_verdict{verdict="down"}) == 1'
         for: 5m
@@ -17,7 +17,7 @@ groups:
           severity: warning
         annotations:
           summary: "A node of {{ $labels.job }} has ended without a goodbye"
-          runbook: docs/alerts.md#tombolomemberdown
+          runbook: docs/how-to/troubleshoot.md#tombolomemberdown
       - alert: TomboloNotReady
         expr: tombolo_ready == 0
         for: 2m
@@ -25,7 +25,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} serves nobody"
-          runbook: docs/alerts.md#tombolonotready
+          runbook: docs/how-to/troubleshoot.md#tombolonotready
       - alert: TomboloNotServing
         # The three usual causes have alerts of their own.
         expr: |
@@ -36,7 +36,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} is ready, but does not serve"
-          runbook: docs/alerts.md#tombolonotserving
+          runbook: docs/how-to/troubleshoot.md#tombolonotserving
       - alert: TomboloUnreachable
         expr: 'up{job="tombolo"} == 0'
         for: 1m
@@ -44,7 +44,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} does not answer Prometheus"
-          runbook: docs/alerts.md#tombolounreachable
+          runbook: docs/how-to/troubleshoot.md#tombolounreachable
       - alert: TomboloBehind
         expr: tombolo_lag_seconds > 10
         for: 2m
@@ -52,7 +52,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} lacks the writes of {{ $labels.node }} of the last {{ $value | humanizeDuration }}"
-          runbook: docs/alerts.md#tombolobehind
+          runbook: docs/how-to/troubleshoot.md#tombolobehind
       - alert: TomboloSiteLags
         expr: max by (job, site) (tombolo_site_lag_seconds) > 10
         for: 1m
@@ -60,7 +60,7 @@ groups:
           severity: warning
         annotations:
           summary: "Site {{ or $labels.site \"(no zone)\" }} lacks the writes of the last {{ $value | humanizeDuration }}"
-          runbook: docs/alerts.md#tombolositelags
+          runbook: docs/how-to/troubleshoot.md#tombolositelags
       - alert: TomboloQueueOverflows
         expr: rate(tombolo_link_overflows_total[5m]) > 0
         for: 5m
@@ -68,7 +68,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.peer }} cannot take the writes of {{ $labels.instance }}"
-          runbook: docs/alerts.md#tomboloqueueoverflows
+          runbook: docs/how-to/troubleshoot.md#tomboloqueueoverflows
       - alert: TomboloConflictsWait
         expr: max by (job, table) (tombolo_table_undecided) > 0
         for: 5m
@@ -76,7 +76,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} keys of table {{ $labels.table }} wait for a decision"
-          runbook: docs/alerts.md#tomboloconflictswait
+          runbook: docs/how-to/troubleshoot.md#tomboloconflictswait
       - alert: TomboloConflictFunctionMissing
         expr: max by (job, table) (tombolo_table_function_missing) > 0
         for: 1m
@@ -84,7 +84,7 @@ groups:
           severity: warning
         annotations:
           summary: "Table {{ $labels.table }} lacks its conflict function"
-          runbook: docs/alerts.md#tomboloconflictfunctionmissing
+          runbook: docs/how-to/troubleshoot.md#tomboloconflictfunctionmissing
       - alert: TomboloTableApart
         expr: max by (job, table) (tombolo_table_held_apart) > 0
         for: 5m
@@ -92,7 +92,7 @@ groups:
           severity: warning
         annotations:
           summary: "Table {{ $labels.table }} waits to be joined"
-          runbook: docs/alerts.md#tombolotableapart
+          runbook: docs/how-to/troubleshoot.md#tombolotableapart
       - alert: TomboloMergeLacksMemory
         expr: max by (job, table) (tombolo_table_missing_bytes) > 0
         for: 1m
@@ -100,14 +100,14 @@ groups:
           severity: critical
         annotations:
           summary: "Table {{ $labels.table }} lacks {{ $value | humanize1024 }}B to merge"
-          runbook: docs/alerts.md#tombolomergelacksmemory
+          runbook: docs/how-to/troubleshoot.md#tombolomergelacksmemory
       - alert: TomboloBudgetExceeded
         expr: sum by (job, table) (increase(tombolo_table_given_up_total[10m])) > 0
         labels:
           severity: warning
         annotations:
           summary: "Table {{ $labels.table }} gives up what it has kept for an absent node"
-          runbook: docs/alerts.md#tombolobudgetexceeded
+          runbook: docs/how-to/troubleshoot.md#tombolobudgetexceeded
       - alert: TomboloDeclaredDifferently
         expr: max by (job, table) (tombolo_table_conflict) == 1
         for: 5m
@@ -115,7 +115,7 @@ groups:
           severity: critical
         annotations:
           summary: "Nodes declare table {{ $labels.table }} in different ways"
-          runbook: docs/alerts.md#tombolodeclareddifferently
+          runbook: docs/how-to/troubleshoot.md#tombolodeclareddifferently
       - alert: TomboloTablesDiffer
         expr: |
           max by (job, table) (tombolo_table_fingerprint) != min by (job, table) (tombolo_table_fingerprint)
@@ -125,7 +125,7 @@ groups:
           severity: critical
         annotations:
           summary: "Nodes hold different content in table {{ $labels.table }}"
-          runbook: docs/alerts.md#tombolotablesdiffer
+          runbook: docs/how-to/troubleshoot.md#tombolotablesdiffer
       - alert: TomboloClockWrong
         expr: max by (job, node) (abs(tombolo_clock_ahead_seconds)) > 1
         for: 2m
@@ -133,7 +133,7 @@ groups:
           severity: warning
         annotations:
           summary: "The clock of {{ $labels.node }} is wrong by {{ $value | humanizeDuration }}"
-          runbook: docs/alerts.md#tomboloclockwrong
+          runbook: docs/how-to/troubleshoot.md#tomboloclockwrong
       - alert: TomboloDiscoveryFails
         expr: tombolo_discovery_works == 0
         for: 5m
@@ -141,7 +141,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot look for other nodes"
-          runbook: docs/alerts.md#tombolodiscoveryfails
+          runbook: docs/how-to/troubleshoot.md#tombolodiscoveryfails
       - alert: TomboloLedgerFull
         # The sites of a zonal table have conflicts all the time.
         expr: |
@@ -152,7 +152,7 @@ groups:
           severity: warning
         annotations:
           summary: "The conflict ledger of table {{ $labels.table }} drops entries"
-          runbook: docs/alerts.md#tombololedgerfull
+          runbook: docs/how-to/troubleshoot.md#tombololedgerfull
       - alert: TomboloMemoryFull
         expr: tombolo_memory_used_bytes / tombolo_memory_limit_bytes > 0.8
         for: 1m
@@ -160,7 +160,7 @@ groups:
           severity: warning
         annotations:
           summary: "The memory of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          runbook: docs/alerts.md#tombolomemoryfull
+          runbook: docs/how-to/troubleshoot.md#tombolomemoryfull
       - alert: TomboloCertificateExpires
         expr: tombolo_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 1m
@@ -168,7 +168,7 @@ groups:
           severity: warning
         annotations:
           summary: "The {{ if $labels.authority }}authority{{ else }}certificate{{ end }} of {{ $labels.instance }} for {{ $labels.shown_to }} expires in {{ $value | humanizeDuration }}"
-          runbook: docs/alerts.md#tombolocertificateexpires
+          runbook: docs/how-to/troubleshoot.md#tombolocertificateexpires
       - alert: TomboloStrictUnavailable
         expr: tombolo_strict_available == 0
         for: 1m
@@ -176,7 +176,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no majority for strict tables"
-          runbook: docs/alerts.md#tombolostrictunavailable
+          runbook: docs/how-to/troubleshoot.md#tombolostrictunavailable
       - alert: TomboloStrictAlarm
         expr: tombolo_strict_alarms > 0
         for: 0m
@@ -184,7 +184,7 @@ groups:
           severity: critical
         annotations:
           summary: "The strict tables of {{ $labels.instance }} need an operator"
-          runbook: docs/alerts.md#tombolostrictalarm
+          runbook: docs/how-to/troubleshoot.md#tombolostrictalarm
       - alert: TomboloStrictVoterAway
         expr: max by (job) (tombolo_strict_voters - tombolo_strict_voters_up) > 0
         for: 5m
@@ -192,7 +192,7 @@ groups:
           severity: warning
         annotations:
           summary: "Voters of {{ $labels.job }} are away: {{ $value }}"
-          runbook: docs/alerts.md#tombolostrictvoteraway
+          runbook: docs/how-to/troubleshoot.md#tombolostrictvoteraway
       - alert: TomboloStrictBehind
         # A far member always lacks the entries of one round trip, so those of a second are allowed.
         expr: |
@@ -204,7 +204,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.node }} lacks {{ $value }} entries of the strict tables"
-          runbook: docs/alerts.md#tombolostrictbehind
+          runbook: docs/how-to/troubleshoot.md#tombolostrictbehind
       - alert: TomboloTooFewNodes
         expr: 'max by (job) (tombolo_members{state="up"}) < max by (job) (tombolo_expected_nodes)'
         for: 5m
@@ -212,7 +212,7 @@ groups:
           severity: critical
         annotations:
           summary: "Too few nodes of {{ $labels.job }} are up: {{ $value }}"
-          runbook: docs/alerts.md#tombolotoofewnodes
+          runbook: docs/how-to/troubleshoot.md#tombolotoofewnodes
       - alert: TomboloSnapshotFails
         expr: tombolo_snapshot_fails == 1
         for: 2m
@@ -220,7 +220,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot write snapshots"
-          runbook: docs/alerts.md#tombolosnapshotfails
+          runbook: docs/how-to/troubleshoot.md#tombolosnapshotfails
       - alert: TomboloSnapshotOld
         expr: tombolo_snapshot_age_seconds > 2 * tombolo_snapshot_interval_seconds + 300
         for: 1m
@@ -228,7 +228,7 @@ groups:
           severity: warning
         annotations:
           summary: "The snapshots of {{ $labels.instance }} are {{ $value | humanizeDuration }} old"
-          runbook: docs/alerts.md#tombolosnapshotold
+          runbook: docs/how-to/troubleshoot.md#tombolosnapshotold
       - alert: TomboloClientsNearLimit
         expr: tombolo_clients / tombolo_clients_limit > 0.8
         for: 2m
@@ -236,7 +236,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of the clients that it accepts"
-          runbook: docs/alerts.md#tomboloclientsnearlimit
+          runbook: docs/how-to/troubleshoot.md#tomboloclientsnearlimit
       - alert: TomboloCommandsFail
         expr: 'rate(tombolo_error_replies_total{code=~"NOACK|OOM|TRYAGAIN|UNCERTAIN"}[2m]) > 0'
         for: 5m
@@ -244,7 +244,7 @@ groups:
           severity: warning
         annotations:
           summary: "Clients of {{ $labels.instance }} get {{ $labels.code }}"
-          runbook: docs/alerts.md#tombolocommandsfail
+          runbook: docs/how-to/troubleshoot.md#tombolocommandsfail
       - alert: TomboloCommandsSlow
         expr: histogram_quantile(0.99, rate(tombolo_command_duration_seconds_bucket[5m])) > 0.1
         for: 10m
@@ -252,7 +252,7 @@ groups:
           severity: warning
         annotations:
           summary: "More than 1 % of the commands on {{ $labels.instance }} take over 100 ms"
-          runbook: docs/alerts.md#tombolocommandsslow
+          runbook: docs/how-to/troubleshoot.md#tombolocommandsslow
       - alert: TomboloUpgradeUnfinished
         expr: max by (job) (tombolo_uptime_seconds and tombolo_protocol_max > tombolo_protocol_level) > 7 * 86400
         for: 0m
@@ -260,4 +260,4 @@ groups:
           severity: warning
         annotations:
           summary: "The upgrade of {{ $labels.job }} began over a week ago, and is not finished"
-          runbook: docs/alerts.md#tomboloupgradeunfinished
+          runbook: docs/how-to/troubleshoot.md#tomboloupgradeunfinished

@@ -42,7 +42,7 @@ class Proxy:
 
     def serve(self, outer):
         with contextlib.suppress(OSError), outer:
-            # The first message names the cluster, and then the node that dials (docs/protocol.md).
+            # The first message names the cluster, and then the node that dials (docs/internals/protocol.md).
             name = re.search(rb"\x04soak(?:\x02[a-z](\d))?", outer.recv(4096, socket.MSG_PEEK))
             if not name:
                 return

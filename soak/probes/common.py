@@ -20,7 +20,7 @@ paused = False
 
 
 def program(name, package=None):
-    """Registers a program under the name that docs/programs.md shows. `package` names the package
+    """Registers a program under the name that docs/reference/libraries.md shows. `package` names the package
     whose version is shown, if that differs from the program's name."""
     def register(function):
         programs[name] = function

@@ -117,7 +117,7 @@ programs["node-redis with Sentinel"] = async () => {
   await count(await client.connect());
 };
 
-// The recipe of docs/failover.md.
+// The recipe of docs/how-to/failover.md.
 programs["ioredis (list of nodes)"] = async () => {
   const nodes = addresses();
   const client = ioredis(nodes[0]);

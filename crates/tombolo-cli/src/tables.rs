@@ -70,8 +70,8 @@ mod tests {
         for policy in known {
             let word = policy.facts().word;
             let row = format!("| `{word}");
-            assert!(policies.contains(&row), "docs/policies.md has no row for {word}");
-            assert!(protocol.contains(&row), "docs/protocol.md has no row for {word}");
+            assert!(policies.contains(&row), "docs/reference/tables.md has no row for {word}");
+            assert!(protocol.contains(&row), "docs/internals/protocol.md has no row for {word}");
             assert!(help.contains(word), "the help of --policy does not name {word}");
         }
     }

@@ -10,7 +10,7 @@
 //! comes in as [`Millis`], choices come in as events, and what must happen outside goes out as
 //! [`Effect`]s. So a simulator can drive the same code that ships.
 //!
-//! The rules that the code cites by number ("rule 4") are those of `docs/replication.md`.
+//! The rules that the code cites by number ("rule 4") are those of `docs/internals/replication.md`.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 #![no_std]
 

@@ -3,7 +3,7 @@
 //! The leader first *seals* these sums. Once every member has the seals, it moves their totals into
 //! the newest sealed sum and deletes the others. Two leaders that do so at once write the same. A
 //! concurrent delete has seen all these sums, so its reset of the newest cancels the whole fold
-//! (`docs/decisions/sums-are-sealed-then-folded.md`).
+//! (`docs/internals/decisions/sums-are-sealed-then-folded.md`).
 
 use crate::encoding::{CollectionType, PartKey, Sum, Total};
 use crate::error::TransactionError;

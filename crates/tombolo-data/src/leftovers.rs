@@ -6,7 +6,7 @@
 //! member that only this island has returns if the other one renewed its collection. So these wait
 //! until they are stable. While a member is absent, those of the keys that it cannot know wait only
 //! as far as they fit [`Limits::waiting_bytes`](tombolo_core::Limits::waiting_bytes)
-//! (`docs/decisions/expiry-reclaims-and-does-not-delete.md`).
+//! (`docs/internals/decisions/expiry-reclaims-and-does-not-delete.md`).
 
 use crate::encoding::{Lifetime, PartKey, Sum};
 use crate::error::TransactionError;

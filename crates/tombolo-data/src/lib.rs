@@ -1,7 +1,7 @@
 //! The data types of Tombolo, its transactions and its upkeep, as pure rules.
 //!
 //! The core replicates records. This crate says what they mean: a key holds one [`Value`], which
-//! is a string, a hash, a set, a sorted set, a list or a stream (`docs/types.md`).
+//! is a string, a hash, a set, a sorted set, a list or a stream (`docs/reference/data-types.md`).
 //!
 //! Every write takes the same way. A [`Transaction`] reads the table's [`Records`] at one given
 //! time, and gathers writes. [`Writer::commit`] validates what was read, makes room, writes to the

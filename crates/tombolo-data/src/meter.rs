@@ -4,7 +4,7 @@
 //! caller can forget it. Once the meter has halted, keys look missing, members run out, and writes
 //! fail. The caller then drops the result and the writes.
 //!
-//! A unit of work stands for about 16 nanoseconds (`docs/decisions/work-is-metered.md`).
+//! A unit of work stands for about 16 nanoseconds (`docs/internals/decisions/work-is-metered.md`).
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The one answer to what a key holds.
 //!
 //! Under a key there may be a string, sums of increments, and members of several types, because two
-//! islands may have written different things. Readers see one of them (`docs/types.md`).
+//! islands may have written different things. Readers see one of them
+//! (`docs/reference/data-types.md`).
 
 use crate::encoding::{CollectionType, Sum, Total};
 use crate::error::TransactionError;

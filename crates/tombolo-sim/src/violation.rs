@@ -1,7 +1,7 @@
 //! The list of all invariants, and the result of checking one.
 //!
 //! Every check of the simulator reports a failure as a [`Violation`] of one [`Invariant`].
-//! `docs/reliability.md` explains the invariants.
+//! `docs/internals/reliability.md` explains the invariants.
 //!
 //! A check that can never fail proves nothing. So each invariant needs a mutant in
 //! `xtask/mutants.toml`: a deliberate bug that the invariant must detect. A test of `xtask`

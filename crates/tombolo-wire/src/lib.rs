@@ -32,7 +32,7 @@
 //!
 //! In the result of a request, the length `FFFF` stands for no result, `FFFE` for a lost one.
 //!
-//! The layout of all other frames is in `docs/protocol.md`.
+//! The layout of all other frames is in `docs/internals/protocol.md`.
 //!
 //! A decoder never panics, and never allocates memory because of an announced count. It accepts
 //! exactly one encoding of each message. The sets of numbers in syncs are the exception: Roaring

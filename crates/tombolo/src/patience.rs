@@ -2,7 +2,7 @@
 //!
 //! A large transaction holds its table's lock for seconds. A task that waits for that lock, or that
 //! applies such a transaction, would hold up all other tasks of its thread. On a [`runtime`] it
-//! first hands them over to another thread (`docs/decisions/work-is-metered.md`).
+//! first hands them over to another thread (`docs/internals/decisions/work-is-metered.md`).
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use std::cell::Cell;

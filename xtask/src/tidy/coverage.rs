@@ -1,8 +1,8 @@
 //! Keeps the table of features against operations true.
 //!
-//! `docs/reliability.md` names a test or an oracle for each pair of a table's feature and an
-//! operation, such as leases and a dead node. The page would soon be wrong if nothing checked it:
-//! a test is renamed, or a new feature lists only the operations that its author thought of.
+//! `docs/internals/reliability.md` names a test or an oracle for each pair of a table's feature and
+//! an operation, such as leases and a dead node. The page would soon be wrong if nothing checked
+//! it: a test is renamed, or a new feature lists only the operations that its author thought of.
 //!
 //! In that section, each `###` heading is a feature, followed by one item for each operation:
 //!
@@ -21,7 +21,7 @@ use anyhow::{Context, Result};
 
 use crate::tidy::{File, Violation};
 
-const PAGE: &str = "docs/reliability.md";
+const PAGE: &str = "docs/internals/reliability.md";
 const SECTION: &str = "## Features against operations";
 
 const OPERATIONS: [&str; 8] =

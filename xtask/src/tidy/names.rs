@@ -1,4 +1,5 @@
-//! The names that the tables in `docs/from/` give for Tombolo: each is public in the library.
+//! The names that the tables in `docs/how-to/from/` give for Tombolo: each is public in the
+//! library.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +44,7 @@ pub fn check(files: &[File]) -> Vec<Violation> {
     };
     let names: Names = files.iter().filter(is_source).flat_map(|it| defined(&it.text)).collect();
     let is_page = |file: &&File| {
-        let page = file.path.strip_prefix("docs/from/");
+        let page = file.path.strip_prefix("docs/how-to/from/");
         page.is_some_and(|page| !["README.md", "redis.md", "keydb.md"].contains(&page))
     };
     let mut violations = Vec::new();

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use crate::tidy::{File, Violation, line_at, source};
 
 /// The page that numbers the replication rules.
-const RULES: &str = "docs/replication.md";
+const RULES: &str = "docs/internals/replication.md";
 
 /// Checks every reference in `files`.
 pub fn check(files: &[File]) -> Result<Vec<Violation>> {
@@ -156,7 +156,9 @@ mod tests {
     fn unknown_rules_may_not() {
         let found = check_text("b.rs", "\n// As rule 5 says");
         assert_eq!(found.len(), 1);
-        assert!(found[0].starts_with("b.rs:2: rule 5 is cited, which docs/replication.md"));
+        assert!(
+            found[0].starts_with("b.rs:2: rule 5 is cited, which docs/internals/replication.md")
+        );
         for text in ["rules 4, 12 and 13", "rules 4a to 4c", "the rule\n    /// 3"] {
             assert_eq!(check_text("b.rs", text).len(), 1, "{text}");
         }
@@ -164,8 +166,7 @@ mod tests {
 
     #[test]
     fn links_lead_to_files_and_folders() {
-        let good =
-            "[a](../src/a.rs) [b](replication.md#rule-4) [c](../src) [d](https://a.example/)";
+        let good = "[a](../src/a.rs) [b](internals/replication.md#rule-4) [c](../src) [d](https://a.example/)";
         assert_eq!(check_text("docs/b.md", good), [""; 0]);
         assert_eq!(
             check_text("docs/b.md", "[a](src/a.rs)"),

@@ -1,7 +1,7 @@
 //! All settings of a node. One row defines a setting: its field of [`Config`], flag, environment
 //! variable, file key, `--help` and validation.
 //!
-//! A test compares the rows with the table in `docs/configuration.md`.
+//! A test compares the rows with the table in `docs/reference/configuration.md`.
 
 use std::fmt;
 use std::net::SocketAddr;

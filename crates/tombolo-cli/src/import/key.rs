@@ -73,7 +73,7 @@ pub(super) fn size_of(item: Item<'_>) -> usize {
     }
 }
 
-/// Returns about the bytes of memory that a node needs for an item (`docs/sizing.md`).
+/// Returns about the bytes of memory that a node needs for an item (`docs/how-to/sizing.md`).
 pub(super) fn memory_of(item: Item<'_>) -> usize {
     match item {
         Item::String(value) => value.len(),

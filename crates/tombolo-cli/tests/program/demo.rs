@@ -172,7 +172,7 @@ fn the_session_of_getting_started_prints_what_the_page_shows() {
     let base_port = free_ports(PORTS);
     let demo = demo(base_port, &[]);
     demo.wait_for_output("Ctrl-C ends all nodes");
-    let mut page = include_str!("../../../../docs/getting-started.md").to_owned();
+    let mut page = include_str!("../../../../docs/tutorials/getting-started.md").to_owned();
     for (before, offset) in [("-p ", 0), (":", 1), ("-p ", 10), ("-p ", 20)] {
         let port = |base: u16| format!("{before}{}", base + offset);
         page = page.replace(&port(7379), &port(base_port));

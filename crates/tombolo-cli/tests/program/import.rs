@@ -380,7 +380,7 @@ fn the_source_may_want_tls_a_certificate_and_a_user_with_few_rights() {
     let port = free_ports(1).to_string();
     let tls = ["--tls-port", &port, "--tls-ca-cert-file", ca, "--tls-cert-file", cert];
     let Some(redis) = Redis::start(&[&tls[..], &["--tls-key-file", key]].concat()) else { return };
-    let guide = include_str!("../../../../docs/from/redis.md");
+    let guide = include_str!("../../../../docs/how-to/from/redis.md");
     let rights = guide.split("It needs `").nth(1).unwrap().split('`').next().unwrap();
     redis.run(&format!("ACL SETUSER mover on >p@ss {}; SET a 1", rights.replace('\\', "")));
     redis.run("ACL SETUSER weak on >p@ss +info +psync +replconf");
@@ -450,7 +450,7 @@ fn the_move_of_the_guide_loses_no_write_of_a_client() {
     let Some(mut redis) = Redis::start(&[]) else { return };
     let nodes = trio(&[]);
     redis.fill();
-    let guide = include_str!("../../../../docs/from/redis.md");
+    let guide = include_str!("../../../../docs/how-to/from/redis.md");
     let mut steps = guide.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let replica = redis.replica();
     let sentinel = redis.sentinel();

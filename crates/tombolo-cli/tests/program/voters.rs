@@ -116,7 +116,7 @@ fn a_database_that_exists_does_not_become_strict_and_the_log_says_so() {
 
 #[test]
 fn a_lock_and_its_fencing_token_survive_the_kill_of_all_nodes() {
-    let page = include_str!("../../../../docs/consistency.md");
+    let page = include_str!("../../../../docs/reference/consistency.md");
     let script = page.split("```lua").nth(1).unwrap().split("```").next().unwrap();
     let lock = |node: &Node, holder| {
         assert_value(node, "first", "kept from the beginning");

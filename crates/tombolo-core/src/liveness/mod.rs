@@ -5,7 +5,7 @@
 //! waiting for the node within a second, but the node's records should be hidden only once no other
 //! node reaches it either. If each part judged for itself, the parts could disagree. [`Liveness`]
 //! therefore keeps one [`PeerState`] for each process, and everything else asks for that state.
-//! `docs/liveness.md` describes the same machine for operators.
+//! `docs/internals/liveness.md` describes the same machine for operators.
 //!
 //! # States
 //!

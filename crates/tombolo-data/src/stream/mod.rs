@@ -2,7 +2,7 @@
 //!
 //! After a split the entries of two islands lie between each other, so one id cannot tell what a
 //! group has delivered. Each entry therefore belongs to the *run* of its writer, and a group keeps
-//! a mark in every run (`docs/decisions/a-group-marks-each-run.md`).
+//! a mark in every run (`docs/internals/decisions/a-group-marks-each-run.md`).
 
 mod change;
 mod deliver;

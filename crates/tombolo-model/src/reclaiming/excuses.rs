@@ -12,7 +12,8 @@ use super::rule::Dots;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Excuse {
     /// A key that is written anew after its expiry outranks an earlier renewal that its writer has
-    /// not seen (`docs/types.md`). The members of the expired collection may be lost.
+    /// not seen (`docs/reference/data-types.md`). The members of the expired collection may be
+    /// lost.
     WrittenAnew,
     /// A node frees a lifetime without having heard of a member. That member may never expire. An
     /// `EXPIRE` or `PERSIST` that sees it counts as a renewal of the old collection.

@@ -1,4 +1,4 @@
-//! The oracles of failure detection, as `docs/liveness.md` promises it.
+//! The oracles of failure detection, as `docs/internals/liveness.md` promises it.
 //!
 //! [`Director::detect_one_fault`] injects a single fault into a healthy cluster, and checks on
 //! every node which states and events follow, and how soon. [`Director::check_reported_members`]

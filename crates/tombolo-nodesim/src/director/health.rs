@@ -16,7 +16,7 @@ use tombolo_world::disk::Health;
 use tombolo_world::{network, now};
 
 /// Time after the repair of a disk that has failed again and again, within which its voter must
-/// try it. That is the minute of `docs/consistency.md`, and the time of the probes.
+/// try it. That is the minute of `docs/reference/consistency.md`, and the time of the probes.
 const RETRIED_WITHIN: Duration = Duration::from_secs(75);
 
 /// Time after the last fault within which the cluster must be whole.
@@ -234,22 +234,23 @@ impl Director {
     }
 
     /// Returns true if a node that has started since the cluster was whole says that it still waits
-    /// for others (`docs/starting.md`).
+    /// for others (`docs/reference/startup.md`).
     fn is_starting(&self, node: &Node, served: &Outcome<()>) -> bool {
         let says_so = |text: &str| text.starts_with("LOADING") || text.contains("has started");
         node.started.get() > self.was_whole && served.as_ref().is_err_and(|it| says_so(it.text()))
     }
 
     /// Returns true if a node may refuse because it could lack a change of the users
-    /// (`docs/security.md`).
+    /// (`docs/how-to/security.md`).
     fn awaits_users(&self, node: &Node, served: &Outcome<()>, asked: Duration) -> bool {
         self.cluster.has_users.get()
             && (self.cluster.plan.expects || asked < node.started.get() + BEGUN_WITHIN)
             && served.as_ref().is_err_and(|it| it.text().starts_with("LOADING"))
     }
 
-    /// Returns true if `node` cannot have a majority (`docs/failover.md`, "The majority"). This
-    /// follows from the simulated network and processes alone, and not from what the node says.
+    /// Returns true if `node` cannot have a majority (`docs/how-to/failover.md`, "The majority").
+    /// This follows from the simulated network and processes alone, and not from what the node
+    /// says.
     ///
     /// A member whose process has ended is left out, because the node may know that it has ended.
     /// So is a member that the node may never have heard of.

@@ -1,4 +1,5 @@
-//! Nodes and disks that come and go, by the steps of `docs/nodes.md` and `docs/backups.md`.
+//! Nodes and disks that come and go, by the steps of `docs/how-to/add-remove-nodes.md` and
+//! `docs/how-to/backups.md`.
 //!
 //! Each function returns false if the cluster has no place for it now.
 

@@ -39,7 +39,7 @@ struct Director {
     /// The nodes that are gone for good, and not forgotten yet.
     gone: Vec<&'static Node>,
     /// The most times that a link may have broken. From two on, writers do not wait for the peer
-    /// for a while, although the cluster is whole (`docs/failures.md`).
+    /// for a while, although the cluster is whole (`docs/reference/failures.md`).
     breaks: u32,
     /// The last time at which the cluster was found whole.
     was_whole: Duration,

@@ -1,4 +1,4 @@
-// What the node sends. docs/http.md describes each field.
+// What the node sends. docs/reference/http.md describes each field.
 
 export interface Member {
   name: string;

@@ -318,7 +318,7 @@ fn every_field_of_the_status_is_documented() {
     for line in include_str!("tests/status.json").lines() {
         // A line with a field begins with its name: `"round_trip_micros": 250,`.
         if let Some((name, _)) = line.trim().split_once(": ") {
-            assert!(page.contains(name), "docs/http.md does not have the field {name}");
+            assert!(page.contains(name), "docs/reference/http.md does not have the field {name}");
         }
     }
 }
@@ -355,7 +355,10 @@ fn every_metric_is_documented() {
     let text = render(&full_status());
     for described in text.lines().filter_map(|line| line.strip_prefix("# TYPE tombolo_")) {
         let name = described.split(' ').next().unwrap();
-        assert!(page.contains(&format!("`{name}`")), "docs/metrics.md has no row for {name}");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "docs/reference/metrics.md has no row for {name}"
+        );
     }
 }
 

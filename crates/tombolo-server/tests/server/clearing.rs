@@ -1,4 +1,5 @@
-//! The delete of a large collection, which is one write (rule 15 of `docs/replication.md`).
+//! The delete of a large collection, which is one write (rule 15 of
+//! `docs/internals/replication.md`).
 
 use crate::support::{Client, Server, cut, heal, pair, until, whole};
 use serde_json::json;

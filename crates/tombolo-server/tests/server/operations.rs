@@ -3,7 +3,7 @@
 //! A feature that works alone can fail beside a dead node, on a full node, or after an alteration.
 //! Each test here takes one such pair, or several that share a schedule, on three nodes with the
 //! table `t`. It checks what readers see on every node, and what the nodes store.
-//! "Features against operations" in `docs/reliability.md` lists the tests of all pairs.
+//! "Features against operations" in `docs/internals/reliability.md` lists the tests of all pairs.
 
 use crate::backups::{backup, restore};
 use crate::deciding::load;

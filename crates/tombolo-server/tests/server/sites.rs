@@ -1,4 +1,4 @@
-//! Zonal databases, with two nodes in each of two sites (`docs/sites.md`).
+//! Zonal databases, with two nodes in each of two sites (`docs/how-to/sites.md`).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The commands of Spring Session's indexed repository, in the order in which its source has them.
-//! The library itself does not run here (`docs/programs.md`).
+//! The library itself does not run here (`docs/reference/libraries.md`).
 
 use crate::support::{Client, Server, whole};
 use serde_json::json;

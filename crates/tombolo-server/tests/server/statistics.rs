@@ -38,10 +38,13 @@ fn the_metrics_count_clients_commands_and_error_replies() {
     ] {
         until(line, || metrics().contains(&format!("\ntombolo_{line}\n")));
     }
-    let page = include_str!("../../../../docs/metrics.md");
+    let page = include_str!("../../../../docs/reference/metrics.md");
     for described in metrics().lines().filter_map(|line| line.strip_prefix("# TYPE tombolo_")) {
         let name = described.split(' ').next().unwrap();
-        assert!(page.contains(&format!("`{name}`")), "docs/metrics.md has no row for {name}");
+        assert!(
+            page.contains(&format!("`{name}`")),
+            "docs/reference/metrics.md has no row for {name}"
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! Hashes, sets, sorted sets and lists on two nodes that are apart for a while (`docs/types.md`).
+//! Hashes, sets, sorted sets and lists on two nodes that are apart for a while
+//! (`docs/reference/data-types.md`).
 
 use std::time::{Duration, Instant};
 

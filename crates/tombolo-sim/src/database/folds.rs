@@ -11,7 +11,7 @@ use tombolo_data::{Aspect, Subject};
 
 impl World {
     /// Notes the folds among the writes `dots` of the upkeep of `process`. The merge rules hold for
-    /// a folded number, unless stability was wrong about its sums (`docs/types.md`).
+    /// a folded number, unless stability was wrong about its sums (`docs/reference/data-types.md`).
     pub(super) fn note_folds(&mut self, process: usize, dots: &[Dot]) {
         let is_fold = |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_fold(value));
         let ops = || dots.iter().map(|dot| self.op(*dot));

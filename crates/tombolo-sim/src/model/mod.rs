@@ -1,8 +1,9 @@
 //! The oracle of the simulated database. It shares no code with the data types, the commands or the
 //! store: it knows commands as words, and replies as bytes.
 //!
-//! [`Content`] is a small sequential Redis. [`History`] applies the merge rules of `docs/types.md`
-//! to the transactions of all nodes. [`Streams`] and [`StreamHistory`] do the same for streams.
+//! [`Content`] is a small sequential Redis. [`History`] applies the merge rules of
+//! `docs/reference/data-types.md` to the transactions of all nodes. [`Streams`] and
+//! [`StreamHistory`] do the same for streams.
 
 mod commands;
 mod content;

@@ -3,7 +3,7 @@
 //! Each member is replicated as a record (see `tombolo_data::encoding::PartKey`), and stored as a
 //! row of a page. A key has one item in the map of collections. Readers get a collection as a
 //! consistent snapshot, and can keep it for as long as they like
-//! (`docs/decisions/members-are-rows-of-pages.md`).
+//! (`docs/internals/decisions/members-are-rows-of-pages.md`).
 
 mod bag_index;
 mod bag_view;

@@ -176,7 +176,7 @@ fn a_proof_covers_every_field_of_both_sides() {
 fn a_proof_is_a_plain_hmac() {
     // Detects a change of the covered bytes, which would keep releases of the same version apart.
     // The expected value was computed with Python's `hmac` module from the layout in
-    // docs/protocol.md, for a handshake that names version 7.
+    // docs/internals/protocol.md, for a handshake that names version 7.
     let hello = Hello { protocol: 7, speaks: 7..=8, ..hello() };
     let welcome = Welcome { protocol: 7, speaks: 7..=8, ..welcome() };
     let proof = proof(&Secret::from("shibboleth"), Role::Dialer, &hello, &welcome);
@@ -187,7 +187,7 @@ fn a_proof_is_a_plain_hmac() {
 #[test]
 fn a_stretched_secret_is_the_same_key_everywhere() {
     // The expected value was computed with the reference implementation of Argon2, as described in
-    // docs/protocol.md.
+    // docs/internals/protocol.md.
     let key = Secret::from("shibboleth").stretched();
     assert_eq!(key.derive("one"), 0xe329_7d4c_01cb_37b1);
     assert_ne!(key, Secret::from("sibboleth").stretched());

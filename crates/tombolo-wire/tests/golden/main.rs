@@ -1,7 +1,8 @@
 //! The exact bytes of one frame of each kind. A test fails when the format changes.
 //!
-//! Such a change must also be made in `docs/protocol.md`. If the format has been released, the
-//! change needs a new number of `PROTOCOL`: see "Change a format" in `CONTRIBUTING.md`.
+//! Such a change must also be made in `docs/internals/protocol.md`. If the format has been
+//! released, the change needs a new number of `PROTOCOL`: see "Change a format" in
+//! `CONTRIBUTING.md`.
 
 mod handshake;
 mod reclaiming;

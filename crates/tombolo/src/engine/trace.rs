@@ -1,7 +1,8 @@
 //! Trace of what enters and leaves the node machine.
 //!
 //! Together with the messages, which links trace as they pass, it shows a sync as the dialogue of
-//! `docs/replication.md`. Keys and values are left out: a log is read by more people than a table.
+//! `docs/internals/replication.md`. Keys and values are left out: a log is read by more people than
+//! a table.
 
 use tombolo_core::{Effect, Event};
 

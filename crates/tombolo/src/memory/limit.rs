@@ -164,7 +164,8 @@ impl Memory {
     }
 }
 
-/// Loans for transactions that remove data (`docs/decisions/removals-divide-or-borrow.md`).
+/// Loans for transactions that remove data
+/// (`docs/internals/decisions/removals-divide-or-borrow.md`).
 impl Memory {
     pub(crate) fn set_granted(&self, bytes: u64) {
         self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);

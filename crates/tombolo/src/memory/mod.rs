@@ -2,7 +2,7 @@
 //!
 //! Data is what the tables hold. Everything that clients make the node hold besides is in their
 //! accounts. Only data counts for eviction and for the refusal of writes, so no buffer displaces a
-//! key (`docs/decisions/one-budget-for-all-clients.md`).
+//! key (`docs/internals/decisions/one-budget-for-all-clients.md`).
 
 mod account;
 mod limit;

@@ -81,7 +81,7 @@ impl Deref for Value {
     }
 }
 
-/// Reads of strings. A counter with increments is a string too (`docs/types.md`).
+/// Reads of strings. A counter with increments is a string too (`docs/reference/data-types.md`).
 impl RawTable {
     /// Calls `look` with the record of `key`, without a lock or a copy. `look` should be short and
     /// must not wait, because the table frees no memory meanwhile.

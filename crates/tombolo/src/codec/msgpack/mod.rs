@@ -13,8 +13,8 @@
 //! In addition, lists of `u8` are stored as bytes, which halves their size. The items of hash
 //! sets and hash maps are sorted, so that equal ones have equal bytes.
 //!
-//! `docs/decisions/own-messagepack-serializer.md` explains why `rmp-serde` cannot replace this
-//! module.
+//! `docs/internals/decisions/own-messagepack-serializer.md` explains why `rmp-serde` cannot replace
+//! this module.
 
 mod byte;
 mod de;

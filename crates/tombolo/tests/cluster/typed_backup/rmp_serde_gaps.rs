@@ -1,4 +1,4 @@
-//! The evidence for `docs/decisions/own-messagepack-serializer.md`.
+//! The evidence for `docs/internals/decisions/own-messagepack-serializer.md`.
 //!
 //! Each test gives `rmp-serde` the bytes in the backup of 0.3.0, or compares its output with those
 //! bytes. If a test fails after an update of `rmp-serde`, a gap has closed: update the decision.
